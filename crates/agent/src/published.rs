@@ -45,6 +45,7 @@ pub struct StatusSnapshot {
     pub failsafe_until: Option<Instant>,
     /// The member leads, and its last renewal has succeeded.
     pub is_lease_renewed: bool,
+    pub site: Option<String>,
     /// The effective tags.
     pub tags: Tags,
     /// The tags without temporary overrides, such as `nosync` before a restart.

@@ -27,6 +27,7 @@ pub(crate) fn local(
     let url = |address| conn_url(address, postgresql);
     Local {
         name: config.name.clone(),
+        site: config.site.clone(),
         tags: config.tags.clone(),
         conn_url: url(&postgresql.connect_address),
         api_url: config.restapi.api_url(),

@@ -70,7 +70,6 @@ pub(crate) async fn watch(
     loop {
         shared.wait_until_due().await;
         let status = Arc::clone(&published.borrow());
-        let timeout = status.global.standby_silence_timeout;
         let Some(cluster) = watched_cluster(&status) else {
             needed.notified().await;
             standbys.send_modify(|it| it.reset(clock::now()));
@@ -83,7 +82,7 @@ pub(crate) async fn watch(
         };
         let (mut has_ended, now) = (false, clock::now());
         standbys.send_modify(|it| has_ended = it.record(connections, now));
-        let silent = standbys.borrow().silent(cluster, timeout, now);
+        let silent = standbys.borrow().silent(cluster, &status.global, now);
         for standby in silent {
             if let Some(time) = standby.last_chance {
                 let deadline = Instant::now() + time;

@@ -49,6 +49,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     status_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_status = String::new();
     loop {
+        node.observer().set_site(config.site.clone());
         let ping = supervisor.due();
         tokio::select! {
             _ = status_ticks.tick() => {
@@ -85,7 +86,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     Ok(if logged { 0 } else { logging::BROKEN })
 }
 
-/// Rereads and returns the configuration. Only the log settings take effect without a restart.
+/// Rereads and returns the configuration. Only the site and the log settings take effect without a restart.
 fn reload(
     read: impl FnOnce() -> Result<WitnessConfig, primacy_config::ConfigError>,
     log: &LogHandle,

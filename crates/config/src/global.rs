@@ -61,6 +61,7 @@ pub struct GlobalConfig {
     pub synchronous_mode_strict: bool,
     /// How many synchronous standbys are wanted.
     pub synchronous_node_count: u32,
+    pub synchronous_cross_site: CrossSite,
     /// Keep the primary running while the store is unreachable, if every member responds.
     pub failsafe_mode: bool,
     /// `failsafe_mode` is not set: the members bridge a short outage of the store.
@@ -90,6 +91,36 @@ pub enum SynchronousMode {
     On,
     /// Commits wait for a quorum of the named standbys.
     Quorum,
+}
+
+/// The sites from which synchronous standbys come. "Local" is the site of the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum CrossSite {
+    #[default]
+    Any,
+    PreferRemote,
+    RemoteOnly,
+    PreferLocal,
+    LocalOnly,
+    /// One standby of each site in turn.
+    Balanced,
+}
+
+impl CrossSite {
+    /// Returns whether a standby in this site may be synchronous at all.
+    pub fn admits(self, leader: Option<&str>, standby: Option<&str>) -> bool {
+        !matches!(self, Self::RemoteOnly | Self::LocalOnly) || self.prefers(leader, standby)
+    }
+
+    /// Returns whether a standby in this site is a first choice. A leader without a site has no preference.
+    pub fn prefers(self, leader: Option<&str>, standby: Option<&str>) -> bool {
+        leader.is_none()
+            || match self {
+                Self::Any | Self::Balanced => true,
+                Self::PreferRemote | Self::RemoteOnly => standby.is_some() && standby != leader,
+                Self::PreferLocal | Self::LocalOnly => standby == leader,
+            }
+    }
 }
 
 /// The remote primary that a standby cluster follows. At least one of host, port and restore command is
@@ -232,6 +263,7 @@ impl GlobalConfig {
             },
             synchronous_mode_strict: strict,
             synchronous_node_count: u32::try_from(node_count).unwrap_or(u32::MAX),
+            synchronous_cross_site: read.cross_site(),
             failsafe_mode: read.bool("failsafe_mode"),
             bridges_outages: read.dynamic.get("failsafe_mode").is_none_or(Value::is_null),
             check_timeline: read.bool("check_timeline"),
@@ -329,6 +361,27 @@ impl Reader<'_> {
             }
             _ if self.switch("synchronous_mode", "true, false, or quorum") => SynchronousMode::On,
             _ => SynchronousMode::Off,
+        }
+    }
+
+    fn cross_site(&mut self) -> CrossSite {
+        let key = "synchronous_cross_site";
+        let Some(value) = self.dynamic.get(key).filter(|value| !value.is_null()) else {
+            return CrossSite::Any;
+        };
+        match value.as_str() {
+            Some("any") => CrossSite::Any,
+            Some("prefer_remote") => CrossSite::PreferRemote,
+            Some("remote_only") => CrossSite::RemoteOnly,
+            Some("prefer_local") => CrossSite::PreferLocal,
+            Some("local_only") => CrossSite::LocalOnly,
+            Some("balanced") => CrossSite::Balanced,
+            _ => {
+                let expected =
+                    "any, prefer_remote, remote_only, prefer_local, local_only, or balanced";
+                self.warn(key, value, expected, "any");
+                CrossSite::Any
+            }
         }
     }
 

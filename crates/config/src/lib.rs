@@ -44,7 +44,8 @@ pub use effective::{ClientConfig, Effective};
 pub use environment::{Environment, from_environment};
 pub use error::ConfigError;
 pub use global::{
-    ClusterType, GlobalConfig, PermanentSlot, SlotMatcher, StandbyCluster, SynchronousMode,
+    ClusterType, CrossSite, GlobalConfig, PermanentSlot, SlotMatcher, StandbyCluster,
+    SynchronousMode,
 };
 pub use guc_map::GucMap;
 pub use local::{DcsSection, LocalConfig, Watchdog, WatchdogMode};

@@ -8,8 +8,8 @@ use crate::parameters::{self, Installed};
 use crate::scalar::{parse_bool, python_str, same, truthy};
 use crate::tree::object;
 use crate::{
-    ConfigError, DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode, TimingLimits,
-    Warning, pitfalls, timing,
+    ConfigError, CrossSite, DcsSection, Effective, GlobalConfig, GucMap, Map, SynchronousMode,
+    TimingLimits, Warning, pitfalls, timing,
 };
 
 /// Returns the problems of the cluster-wide configuration. A member's own file may correct them for that member.
@@ -182,6 +182,12 @@ fn of_settings(member: &str, postgresql: &Map, global: &GlobalConfig) -> Vec<Pro
             .is_some_and(truthy)
     {
         let text = "synchronous_standby_names has no effect: Primacy sets it in synchronous mode. Remove it from postgresql.parameters";
+        problems.push(Problem::new(ProblemKind::NoEffect, member, text));
+    }
+    if global.synchronous_mode == SynchronousMode::Quorum
+        && global.synchronous_cross_site == CrossSite::Balanced
+    {
+        let text = "synchronous_cross_site: balanced has no effect in quorum mode, where any standby may confirm a commit. Use prefer_remote";
         problems.push(Problem::new(ProblemKind::NoEffect, member, text));
     }
     let role = object(object(postgresql, "authentication"), "replication").get("username");

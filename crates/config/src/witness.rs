@@ -5,12 +5,13 @@ use serde_json::Value;
 use crate::local::{Log, RaftSection};
 use crate::{ConfigError, Map, Warning};
 
-/// The configuration of a witness, a member of the embedded store without PostgreSQL. Only `raft` and `log` are read, so an agent's file
+/// The configuration of a witness, a member of the embedded store without PostgreSQL. Only `raft`, `site`, and `log` are read, so an agent's file
 /// also works.
 #[derive(Clone, PartialEq)]
 pub struct WitnessConfig {
     /// The store. `self_addr` is set.
     pub raft: RaftSection,
+    pub site: Option<String>,
     pub log: Log,
     /// Warnings about ignored or adjusted values.
     pub warnings: Vec<Warning>,
@@ -47,6 +48,7 @@ impl WitnessConfig {
         let log = Log::parse(root, &mut warnings)?;
         Ok(WitnessConfig {
             raft,
+            site: crate::local::site(root),
             log,
             warnings,
             tree,

@@ -1,5 +1,7 @@
 //! Checks whether enough members of a store respond.
 
+use std::collections::BTreeSet;
+
 use primacy_model::{Problem, ProblemKind};
 use tokio::time::Instant;
 
@@ -46,6 +48,16 @@ impl Majority {
     /// Returns whether the store works now, and stops with the loss of one more member.
     pub fn is_minimal(&self) -> bool {
         self.responding() == self.needed()
+    }
+
+    /// Returns the sites whose loss would leave no majority. A voter without a site counts as a survivor.
+    pub fn indispensable_sites(&self) -> BTreeSet<String> {
+        let is_indispensable = |site: &String| {
+            let others = self.voters().filter(|it| it.site.as_ref() != Some(site));
+            others.count() < self.needed()
+        };
+        let sites = self.voters().filter_map(|it| it.site.clone());
+        sites.filter(is_indispensable).collect()
     }
 
     /// Returns the problem of a store that has no majority.

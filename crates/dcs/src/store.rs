@@ -126,6 +126,8 @@ pub struct StoreMember {
     /// The address by which the other members know this one.
     pub address: String,
     pub state: StoreMemberState,
+    /// Only a responding member of the embedded store reports one.
+    pub site: Option<String>,
 }
 
 /// The role of a member of the store.

@@ -43,6 +43,7 @@ impl Forecast {
             failover: chosen.map(|candidate| FailoverRequest {
                 leader: leader.cloned(),
                 candidate: Some(candidate.clone()),
+                site: None,
                 scheduled_at: None,
                 version: Version(0),
             }),
@@ -72,7 +73,12 @@ impl Forecast {
 
     /// Returns how many members could take over. That includes those that only leave the lock to a better one.
     pub fn candidates(&self) -> usize {
-        let yields = |rule| matches!(rule, Rule::RacePeerAhead | Rule::RacePeerPriority);
+        let yields = |rule| {
+            matches!(
+                rule,
+                Rule::RacePeerAhead | Rule::RacePeerSite | Rule::RacePeerPriority
+            )
+        };
         match self.winners.len() {
             0 => 0,
             winners => winners + self.losers.iter().filter(|(_, it)| yields(it.rule)).count(),
@@ -188,10 +194,11 @@ impl Race<'_> {
     }
 }
 
-/// Returns the settings of a member. The race reads only its name and its tags.
+/// Returns the settings of a member. The race reads only its name, its site, and its tags.
 fn local(name: &MemberName, report: &PeerReport) -> Local {
     Local {
         name: name.clone(),
+        site: report.site.clone(),
         tags: report.tags.clone(),
         conn_url: String::new(),
         api_url: String::new(),

@@ -49,6 +49,7 @@ pub(crate) fn data(
         role: Some(memory.role),
         version: Some(PATRONI_VERSION.to_owned()),
         release: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        site: local.site.clone(),
         tags: tags(local, memory),
         pending_restart: memory.pending_restart.clone(),
         scheduled_restart: memory.scheduled_restart.clone(),

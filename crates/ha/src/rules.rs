@@ -100,6 +100,12 @@ rules! {
         reason: "The candidate with the latest position loses the fewest commits.",
         remedy: "None while the other candidate takes the lock. If it does not, `primacy why` prints its reason.",
     }
+    RacePeerSite = "race.peer-site" {
+        condition: "Of several candidates with the same WAL position, one in the site of the last leader takes the leader lock. A \
+                    switchover may name another site. The others wait for 5 s at most.",
+        reason: "Applications usually run near the primary.",
+        remedy: "To move the leader, run `primacy switchover --site`.",
+    }
     RacePeerPriority = "race.peer-priority" {
         condition: "Of several candidates with the same WAL position, the one with the highest `failover_priority` takes the leader \
                     lock.",

@@ -64,6 +64,7 @@ pub enum StoreView<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Local {
     pub name: MemberName,
+    pub site: Option<String>,
     /// Configured tags.
     pub tags: Tags,
     /// `conn_url` of the member key.

@@ -140,6 +140,9 @@ fn member_document(cluster: &Cluster, settings: &Settings, member: &Member) -> V
     if !data.tags.is_empty() {
         map.insert("tags".into(), data.tags.to_json());
     }
+    if let Some(site) = &data.site {
+        map.insert("site".into(), json!(site));
+    }
     // Fields specific to Primacy, omitted when empty.
     if let Some(fence) = &data.fence {
         map.insert("fence".into(), json!(fence));
@@ -186,6 +189,9 @@ fn scheduled_switchover(cluster: &Cluster) -> Option<Value> {
     }
     if let Some(candidate) = &request.candidate {
         map.insert("to".into(), json!(candidate));
+    }
+    if let Some(site) = &request.site {
+        map.insert("site".into(), json!(site));
     }
     Some(Value::Object(map))
 }

@@ -11,6 +11,8 @@ pub struct FailoverRequest {
     pub leader: Option<MemberName>,
     /// The member to promote. The JSON field is `member`.
     pub candidate: Option<MemberName>,
+    /// The site of the next leader. A request with a candidate has none.
+    pub site: Option<String>,
     /// `None` means immediately.
     pub scheduled_at: Option<ScheduledAt>,
     /// The version to compare with when clearing it.
@@ -64,7 +66,7 @@ impl FailoverRequest {
     /// Reads the key: JSON, or the legacy `leader:member` and `leader`. `None` when nothing is requested.
     pub fn parse(text: &str, version: Version) -> Option<Self> {
         let name = |name: &str| (!name.is_empty()).then(|| MemberName::from(name));
-        let (leader, candidate, scheduled_at) = match serde_json::from_str::<Value>(text) {
+        let (leader, candidate, site, scheduled_at) = match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(map)) => {
                 let field = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default();
                 let scheduled_at = match map.get("scheduled_at") {
@@ -72,17 +74,24 @@ impl FailoverRequest {
                     Some(Value::String(text)) => Some(ScheduledAt::parse(text, &TimeZone::UTC)),
                     Some(other) => Some(ScheduledAt::Unusable(other.to_string())),
                 };
-                (name(field("leader")), name(field("member")), scheduled_at)
+                let site = Some(field("site").to_owned()).filter(|site| !site.is_empty());
+                (
+                    name(field("leader")),
+                    name(field("member")),
+                    site,
+                    scheduled_at,
+                )
             }
             Ok(_) => return None,
             Err(_) => {
                 let (leader, candidate) = text.split_once(':').unwrap_or((text, ""));
-                (name(leader.trim()), name(candidate.trim()), None)
+                (name(leader.trim()), name(candidate.trim()), None, None)
             }
         };
         let meaningful = leader.is_some() || candidate.is_some();
         meaningful.then_some(FailoverRequest {
             leader,
+            site: site.filter(|_| candidate.is_none()),
             candidate,
             scheduled_at,
             version,
@@ -93,12 +102,14 @@ impl FailoverRequest {
     pub fn to_json(
         leader: Option<&str>,
         candidate: Option<&str>,
+        site: Option<&str>,
         scheduled_at: Option<&str>,
     ) -> String {
         let mut map = Map::new();
         for (key, value) in [
             ("leader", leader),
             ("member", candidate),
+            ("site", site),
             ("scheduled_at", scheduled_at),
         ] {
             if let Some(value) = value.filter(|value| !value.is_empty()) {
@@ -165,7 +176,7 @@ mod tests {
 
         #[test]
         fn what_is_written_is_read(leader in "[a-z]{0,5}", candidate in "[a-z]{0,5}") {
-            let text = FailoverRequest::to_json(Some(&leader), Some(&candidate), None);
+            let text = FailoverRequest::to_json(Some(&leader), Some(&candidate), None, None);
             let read = FailoverRequest::parse(&text, V);
             prop_assert_eq!(read.as_ref().and_then(|r| r.leader.as_deref()), Some(leader.as_str()).filter(|l| !l.is_empty()));
             prop_assert_eq!(read.as_ref().and_then(|r| r.candidate.as_deref()), Some(candidate.as_str()).filter(|c| !c.is_empty()));

@@ -47,6 +47,8 @@ pub struct MemberData {
     pub version: Option<String>,
     /// The version of Primacy. Patroni and release 0.1.0 ignore the field, and do not publish it.
     pub release: Option<String>,
+    /// The zone or data center of the host.
+    pub site: Option<String>,
     /// Effective tags.
     pub tags: Tags,
     /// WAL position. Absent if the server could not be queried or a job is running.
@@ -248,6 +250,7 @@ impl MemberData {
             role: text("role").and_then(|text| Role::parse(&text)),
             version: text("version"),
             release: text("release"),
+            site: text("site"),
             fence: text("fence"),
             withdrawn: text("withdrawn"),
             replication_state: text("replication_state").and_then(|text| match text.as_str() {
@@ -349,6 +352,7 @@ impl MemberData {
             self.version.as_ref().map(|version| json!(version)),
         );
         put("proxy_url", self.proxy_url.as_ref().map(|url| json!(url)));
+        put("site", self.site.as_ref().map(|site| json!(site)));
         put("tags", (!self.tags.is_empty()).then(|| self.tags.to_json()));
         put("pause", self.pause.then_some(Value::Bool(true)));
         put(

@@ -15,6 +15,8 @@ pub struct Status {
     pub slots: BTreeMap<String, Lsn>,
     /// Slots of members that were seen lately, sorted.
     pub retain_slots: Vec<String>,
+    /// The site of the leader.
+    pub current_site: Option<String>,
     /// Absent if Patroni, a release before 0.3.0, or a standby leader has written the key.
     pub flushed: Option<FlushedWal>,
     /// Absent if the leader does not archive, or if Patroni or a release before 0.4.0 has written the key.
@@ -69,6 +71,11 @@ impl Status {
                     .into_iter()
                     .filter_map(|name| name.as_str().map(str::to_owned))
                     .collect(),
+                current_site: map
+                    .get("current_site")
+                    .and_then(Value::as_str)
+                    .filter(|site| !site.is_empty())
+                    .map(str::to_owned),
                 flushed: map
                     .get("flushed")
                     .and_then(unwrap_encoded)
@@ -95,6 +102,9 @@ impl Status {
         }
         if !self.retain_slots.is_empty() {
             map.insert("retain_slots".into(), json!(self.retain_slots));
+        }
+        if let Some(site) = &self.current_site {
+            map.insert("current_site".into(), json!(site));
         }
         if let Some(flushed) = &self.flushed {
             map.insert("flushed".into(), json!(flushed));

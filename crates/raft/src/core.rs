@@ -35,6 +35,7 @@ const WATCH_QUEUE: usize = 64;
 /// State shared by the tasks of a member.
 pub(crate) struct Core {
     pub(crate) addr: String,
+    pub(crate) site: Mutex<Option<String>>,
     /// The configured members, including this one. They form the initial group, and later serve as contacts.
     pub(crate) configured: Vec<String>,
     /// Member addresses learned from other members.
@@ -207,6 +208,7 @@ impl Core {
             replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
             group_level: incarnation.replica.read(|state| state.level),
+            site: self.site.lock().clone(),
             release: Some(env!("CARGO_PKG_VERSION").into()),
             ..incarnation.disk.standing()?
         })

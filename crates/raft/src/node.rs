@@ -106,6 +106,7 @@ impl RaftNode {
         let contacts = Contacts::read(&config);
         let core = Arc::new(Core {
             addr,
+            site: Mutex::default(),
             configured: members,
             learned: Mutex::new(contacts.clone()),
             may_create: config.create,

@@ -57,6 +57,11 @@ pub(crate) fn of_newest_group(answers: &[Standing]) -> (Vec<Standing>, Option<Me
 pub struct Observer(pub(crate) Arc<Core>);
 
 impl Observer {
+    /// Sets the site that this host reports to the others.
+    pub fn set_site(&self, site: Option<String>) {
+        *self.0.site.lock() = site;
+    }
+
     /// Uses the responses of the regular exchange, and asks only the members that have missed it.
     pub async fn overview(&self) -> Overview {
         let recent = || {
@@ -125,11 +130,16 @@ impl Overview {
                 Some(_) if leader == Some(node_id(&address)) => StoreMemberState::Leader,
                 Some(_) => StoreMemberState::Follower,
             };
+            let site = standing.as_ref().and_then(|it| it.site.clone());
             if let Some(standing) = standing {
                 let release = standing.release.unwrap_or_else(|| FIRST_RELEASE.into());
                 releases.insert(address.clone(), release);
             }
-            members.push(StoreMember { address, state });
+            members.push(StoreMember {
+                address,
+                state,
+                site,
+            });
         }
         Overview {
             majority: Majority {

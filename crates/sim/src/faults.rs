@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 
 use crate::invariants::{host_stays_up, short_outage};
 use crate::network::{End, Network};
-use crate::themes;
 use crate::world::{Instant, NodeId, World};
+use crate::{sites, themes};
 
 /// The complete input of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,6 +52,9 @@ pub struct Plan {
     /// The tags of a member, if one has any.
     #[serde(default)]
     pub tags: Option<(usize, Value)>,
+    /// The site of each member at the start, as one letter. `-` and a missing letter stand for none.
+    #[serde(default)]
+    pub sites: String,
     /// The name of the theme, if the seed has one.
     #[serde(default)]
     pub theme: Option<String>,
@@ -84,6 +87,8 @@ pub enum Target {
     Node(usize),
     /// The node that the last `Leader` fault hit, even if it no longer leads.
     LastLeader,
+    /// All nodes that share the site of this one.
+    SiteOf(usize),
 }
 
 /// A failure or an operator's action.
@@ -159,6 +164,8 @@ pub enum What {
     /// A forced reinitialization, which cancels the running job.
     ReinitializeAtOnce,
     Configure(String, Value),
+    /// The node's next agent has this site.
+    SetSite(char),
     /// `primacy upgrade`, optionally with the node as the kept member.
     Upgrade {
         keep: bool,
@@ -322,6 +329,7 @@ impl Plan {
             watchdog_margin: None,
             local_commits: rng.random_bool(0.08).then(|| rng.random_range(0..nodes)),
             tags,
+            sites: String::new(),
             theme: None,
             faults,
         };
@@ -335,6 +343,9 @@ impl Plan {
         }
         if plan.theme.is_none() && start_timeout == 300 && rng.random_bool(0.7) {
             plan.dynamic.shift_remove("primary_start_timeout");
+        }
+        if rng.random_bool(0.3) {
+            sites::add(&mut plan, &mut rng);
         }
         plan
     }
@@ -469,6 +480,7 @@ fn begin(world: &mut World, index: usize) {
             others[number % others.len()]
         }
         Target::Node(number) => number % count,
+        Target::SiteOf(number) => return sites::begin(world, number % count, &fault),
     };
     if fault.target == Target::Leader {
         world.last_hit = node;
@@ -727,6 +739,8 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
                 configure(world, key, value.clone());
             }
         }
+        What::SetSite(letter) if begins => world.nodes[node].site = sites::name(*letter),
+        What::SetSite(_) => {}
         What::AbortUpgrade => world.abort_upgrade(begins),
         What::Upgrade { keep } if begins => world.begin_upgrade(keep.then_some(node)),
         What::EndUpgrade { reverts } if begins => world.end_upgrade(*reverts),
@@ -858,6 +872,7 @@ fn kind(what: &What) -> &'static str {
         What::Reinitialize => "reinitialize",
         What::ReinitializeAtOnce => "reinitialize, at once",
         What::Configure(..) => "configuration changed",
+        What::SetSite(_) => "site changed",
         What::Upgrade { .. } => "upgrade",
         What::AbortUpgrade => "upgrade aborted",
         What::EndUpgrade { .. } => "upgrade finished or reverted",

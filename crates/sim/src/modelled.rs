@@ -53,6 +53,7 @@ impl ModelledServers {
             watchdog_margin: None,
             local_commits: None,
             tags: None,
+            sites: String::new(),
             theme: None,
             faults: Vec::new(),
         };

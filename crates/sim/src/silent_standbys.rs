@@ -58,7 +58,7 @@ impl World {
             return None;
         }
         let has_ended = standbys.record(connections, now);
-        for standby in standbys.silent(cluster, machine.global().standby_silence_timeout, now) {
+        for standby in standbys.silent(cluster, machine.global(), now) {
             if standby.last_chance.is_some()
                 && self.agent_responds(node, Self::node_of(&standby.member.name)?)
             {

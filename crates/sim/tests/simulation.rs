@@ -6,7 +6,9 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use primacy_sim::{Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, theme_names};
+use primacy_sim::{
+    Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, site_plans, theme_names,
+};
 
 const HOURS: Duration = Duration::from_secs(2 * 3600);
 
@@ -82,12 +84,34 @@ fn fixed_seeds() {
         assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
     }
     println!("{sum}");
-    for invariant in Invariant::ALL {
+    // The layouts have tests of their own.
+    for invariant in Invariant::ALL
+        .iter()
+        .filter(|it| **it != Invariant::SiteForecast)
+    {
         assert!(
             sum.judged.contains_key(invariant),
             "no seed has judged {invariant}"
         );
     }
+}
+
+fn sites_are_lost_as_predicted(step: usize) {
+    let plans = site_plans().step_by(step);
+    let sum = all_hold(plans.map(|plan| (format!("sites {}", plan.sites), plan)));
+    println!("{sum}");
+    assert!(sum.judged[&Invariant::SiteForecast] > 500 / step as u64);
+}
+
+#[test]
+fn the_loss_of_a_site_in_some_layouts() {
+    sites_are_lost_as_predicted(20);
+}
+
+#[test]
+#[ignore = "make sim-seeds"]
+fn the_loss_of_a_site_in_all_layouts() {
+    sites_are_lost_as_predicted(1);
 }
 
 /// Each failed once, and was made smaller.

@@ -157,6 +157,7 @@ impl<'a> Status<'a> {
             "failsafe_mode_is_active": flag(self.is_failsafe_active()),
             "dcs_last_seen": published.dcs_last_seen,
             "tags": (!self.tags.is_empty()).then(|| self.tags.to_json()),
+            "site": published.site,
             "database_system_identifier": self.system_identifier(),
             "pending_restart": flag(pending.is_some()),
             "pending_restart_reason": pending.as_ref().map(|pending| pending.to_json()),

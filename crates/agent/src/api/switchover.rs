@@ -56,6 +56,7 @@ pub(crate) struct SwitchoverRequest {
     action: Action,
     leader: Option<String>,
     candidate: Option<String>,
+    site: Option<String>,
     scheduled_at: Option<Schedule>,
 }
 
@@ -112,6 +113,9 @@ impl SwitchoverRequest {
         Ok(SwitchoverRequest {
             action,
             leader,
+            site: field("site")
+                .filter(|_| candidate.is_none())
+                .map(python_str),
             candidate,
             scheduled_at,
         })
@@ -142,7 +146,9 @@ impl SwitchoverRequest {
                 None => refuse("candidate does not exists".into()),
             };
         }
-        let members = cluster.members.iter();
+        let is_wanted = |member: &&Member| self.site.is_none() || member.data.site == self.site;
+        let members = cluster.members.iter().filter(is_wanted);
+        let place = (self.site.as_ref()).map_or_else(String::new, |it| format!(" in site {it}"));
         let (members, reason): (Vec<_>, _) = if synchronous {
             let synced = members
                 .filter(|member| cluster.sync.has_standby(&member.name))
@@ -155,7 +161,7 @@ impl SwitchoverRequest {
             (others, "cluster does not have members except leader")
         };
         match members.is_empty() {
-            true => refuse(format!("{action} is not possible: {reason}")),
+            true => refuse(format!("{action} is not possible: {reason}{place}")),
             false => Ok(members),
         }
     }
@@ -174,16 +180,25 @@ impl SwitchoverRequest {
     /// Returns the response for this cluster view, or `None` while the request is in progress.
     pub(crate) fn outcome(&self, before: Option<&MemberName>, cluster: &Cluster) -> Option<Answer> {
         let done = self.action.done();
+        let missed = |leader: &MemberName| match (&self.candidate, &self.site) {
+            (Some(candidate), _) => {
+                (*leader != *candidate.as_str()).then(|| format!("\"{candidate}\""))
+            }
+            (_, Some(site)) => {
+                (cluster.member(leader)?.data.site != self.site).then(|| format!("site {site}"))
+            }
+            _ => None,
+        };
         match cluster.leader_name() {
             Some(leader) if before != Some(leader) => Some(Answer::text(
                 200,
-                match &self.candidate {
-                    Some(candidate) if *leader != *candidate.as_str() => {
+                match missed(leader) {
+                    Some(wanted) => {
                         let mut verb = done.to_owned();
                         verb[..1].make_ascii_uppercase();
-                        format!("{verb} over to \"{leader}\" instead of \"{candidate}\"")
+                        format!("{verb} over to \"{leader}\" instead of {wanted}")
                     }
-                    _ => format!("Successfully {done} over to \"{leader}\""),
+                    None => format!("Successfully {done} over to \"{leader}\""),
                 },
             )),
             leader if leader == before && cluster.failover.is_none() => {
@@ -232,6 +247,7 @@ impl Api {
         let text = FailoverRequest::to_json(
             request.leader.as_deref(),
             request.candidate.as_deref(),
+            request.site.as_deref(),
             scheduled_at.as_deref(),
         );
         let written = self

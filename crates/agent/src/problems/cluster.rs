@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, SynchronousMode};
+use primacy_dcs::Majority;
 use primacy_ha::{
-    Forecast, PeerReport, SilenceTimeout, is_unknown_slot, members_without_short_lease,
+    Forecast, PeerReport, Peers, SilenceTimeout, SiteLoss, is_unknown_slot,
+    members_without_short_lease,
 };
 use primacy_model::{
     Cluster, Member, Problem, ProblemKind, ReplicationSlot, ReplicationState, Role, SlotKind,
@@ -196,6 +198,22 @@ pub(super) fn lacks_wal(status: &StatusSnapshot) -> bool {
 
 /// Predicts the leader race from the member keys, without a request. Returns `None` unless this member is a running leader.
 pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
+    let (cluster, reports) = reports(status)?;
+    Some(Forecast::new(cluster, &status.global, &reports, None))
+}
+
+/// Predicts the loss of each site in the same way.
+pub(super) fn site_problems(status: &StatusSnapshot, store: Option<&Majority>) -> Vec<Problem> {
+    let Some((cluster, reports)) = reports(status) else {
+        return Vec::new();
+    };
+    let of_store = store.map(Majority::indispensable_sites).unwrap_or_default();
+    let losses = SiteLoss::all(cluster, &status.global, &reports, &of_store);
+    Vec::from_iter(losses.iter().filter_map(|it| it.problem(&status.global)))
+}
+
+/// Returns what each member would report in a leader race.
+fn reports(status: &StatusSnapshot) -> Option<(&Cluster, Peers)> {
     let now = Instant::now();
     let cluster = status
         .view(now)
@@ -220,6 +238,7 @@ pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
             position,
             timeline: data.timeline,
             wal_writer: None,
+            site: data.site.clone(),
             tags: data.tags.clone(),
             watchdog_failed: false,
             failsafe_active: false,
@@ -229,12 +248,7 @@ pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
         .members
         .iter()
         .map(|it| (it.name.clone(), report(it)));
-    Some(Forecast::new(
-        cluster,
-        &status.global,
-        &reports.collect(),
-        None,
-    ))
+    Some((cluster, reports.collect()))
 }
 
 /// The slots of absent members that the leader no longer retains.

@@ -251,7 +251,10 @@ impl Monitor {
         findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
         let promise_end = promise_end(&status);
         findings.extend(promise_end.map(|end| promised(&status, end)));
-        findings.extend(forecast.as_ref().and_then(|it| it.problem(&status.scope)));
+        match forecast.as_ref().and_then(|it| it.problem(&status.scope)) {
+            Some(problem) => findings.push(problem),
+            None => findings.extend(cluster::site_problems(&status, majority.as_ref())),
+        }
         if status.failures.keeps_crashing() {
             findings.push(server::keeps_crashing(name, &self.collected_log().await));
         }

@@ -54,6 +54,7 @@ impl Shell {
                 is_lease_renewed: machine.is_lease_renewed(),
                 failsafe_until: machine.failsafe_until().map(clock::instant),
                 tags: machine.effective_tags(),
+                site: effective.local.site.clone(),
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.divergence.suspicion().is_some(),
                 has_lost_wal: machine.has_lost_wal(),

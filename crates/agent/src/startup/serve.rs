@@ -97,6 +97,15 @@ pub(super) async fn serve(
     let (checks, check_queue) = mpsc::channel(1);
     let routers = Routers::default();
     routers.watch_hba(server.clone());
+    if let Some(node) = node.clone() {
+        let mut effective = configuration.subscribe();
+        effective.mark_changed();
+        tokio::spawn(async move {
+            while effective.changed().await.is_ok() {
+                node.set_site(effective.borrow().local.site.clone());
+            }
+        });
+    }
     let monitor = Monitor {
         own_file: Arc::new(configuration.reader()),
         node,
@@ -247,6 +256,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         failsafe_until: None,
         is_lease_renewed: false,
         tags: effective.local.tags.published(),
+        site: effective.local.site.clone(),
         configured_tags: effective.local.tags.published(),
         dcs_last_seen: 0,
         pending_restart: None,

@@ -9,6 +9,7 @@ mod problems;
 mod prospects;
 mod report;
 mod routers;
+mod sites;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
-use primacy_ha::{Forecast, PeerReport, Rule, SilenceTimeout};
+use primacy_ha::{Forecast, PeerReport, Peers, Rule, SilenceTimeout};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
     Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile, Severity,
@@ -135,6 +136,16 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     problems.retain(|it| {
         !it.is(ProblemKind::Unreachable) || hidden.iter().all(|name| ***name != *it.member)
     });
+    // As in the agent, a cluster without any candidate has only that problem.
+    let sites = match is_switchover || forecast.winners.is_empty() || facts.global.pause {
+        true => Vec::new(),
+        false => facts.site_losses(),
+    };
+    let of_sites = Vec::from_iter(sites.iter().filter_map(|it| it.problem(&facts.global)));
+    problems.retain(|it| {
+        !it.is(ProblemKind::SiteNotSurvived) || of_sites.iter().any(|own| own.is_same(it))
+    });
+    problems.splice(0..0, of_sites);
     problems.extend(facts.differences(&problems));
     problems.extend(facts.different_versions());
     problems.extend(facts.unreadable_archives());
@@ -172,6 +183,9 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         awaits_repair: !is_switchover
             && facts.is_fast()
             && SilenceTimeout::awaits_repair(&facts.global, cluster),
+        sites: (sites.iter())
+            .map(|it| facts.site_line(it, &problems, is_lossless))
+            .collect(),
         blocks_commits: !is_switchover && facts.leaves_no_standby(&forecast, &problems),
         exceptions,
         prospects: match forecast.winners.first() {
@@ -239,11 +253,17 @@ impl Facts<'_> {
         let cannot_write = |name: &MemberName| {
             (problems.iter()).any(|it| it.is(ProblemKind::CannotWrite) && **name == *it.member)
         };
+        let winner = forecast
+            .winners
+            .first()
+            .and_then(|it| self.cluster.member(it));
+        let site = winner.and_then(|it| it.data.site.as_deref());
         let can_confirm = |it: &Member| {
             !self.cluster.is_led_by(&it.name)
                 && forecast.winners.first() != Some(&it.name)
                 && self.is_running(it)
                 && !it.data.tags.nosync()
+                && (self.global.synchronous_cross_site).admits(site, it.data.site.as_deref())
                 && !cannot_write(&it.name)
         };
         self.global.synchronous_mode_strict
@@ -348,6 +368,7 @@ impl Facts<'_> {
                 format!("on {names}: the archive (no restore_command has returned {file})")
             }));
         }
+        items.extend(self.untested_sites());
         items.extend(NEVER_TESTED.map(String::from));
         items
     }
@@ -400,6 +421,10 @@ impl Facts<'_> {
     }
 
     pub fn forecast(&self, chosen: Option<&MemberName>) -> Forecast {
+        Forecast::new(self.cluster, &self.global, &self.reports(), chosen)
+    }
+
+    fn reports(&self) -> Peers {
         let report = |name: &MemberName| {
             (
                 name.clone(),
@@ -407,12 +432,7 @@ impl Facts<'_> {
                     .and_then(|it| PeerReport::from_json(&it.status)),
             )
         };
-        Forecast::new(
-            self.cluster,
-            &self.global,
-            &self.members.keys().map(report).collect(),
-            chosen,
-        )
+        self.members.keys().map(report).collect()
     }
 
     /// Returns whether the standbys would replace the leader before its lease has expired.
@@ -531,22 +551,28 @@ let text = format!("restore_command on {name} does not return {file}, which the 
                 false => format!("{member} has a critical problem [{id}]"),
             });
         }
-        let backoff = global.primary_race_backoff.min(global.loop_wait);
-        let time = match (is_switchover, self.is_fast() && self.is_leader_settled()) {
-            (true, _) => PROMOTION_TIME,
-            (false, _) if self.may_have_promised(leader, problems) => global.ttl + backoff,
-            (false, true) => {
-                SilenceTimeout::of(global, cluster, jiff::Timestamp::now()).effective
-                    + PROMOTION_TIME
-            }
-            (false, false) => {
-                primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl) + backoff
-            }
+        let time = match is_switchover {
+            true => PROMOTION_TIME,
+            false => self.failover_time(problems, false),
         };
         Failover::Works {
             candidate: candidate.clone(),
             seconds: time.as_secs_f64().ceil() as u64,
             is_lossless,
+        }
+    }
+
+    fn failover_time(&self, problems: &[Problem], needs_lease: bool) -> Duration {
+        let Self {
+            cluster, global, ..
+        } = self;
+        let backoff = global.primary_race_backoff.min(global.loop_wait);
+        if (cluster.leader_name()).is_some_and(|it| self.may_have_promised(it, problems)) {
+            global.ttl + backoff
+        } else if !needs_lease && self.is_fast() && self.is_leader_settled() {
+            SilenceTimeout::of(global, cluster, Timestamp::now()).effective + PROMOTION_TIME
+        } else {
+            primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl) + backoff
         }
     }
 

@@ -10,6 +10,7 @@ use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict
 use serde_json::{Value, json};
 
 use super::prospects::Prospect;
+use super::sites::SiteLine;
 use super::{Incident, causes, problem_lines, router_advice, router_line};
 use crate::escape;
 
@@ -31,6 +32,7 @@ pub struct Report {
     pub exceptions: Vec<String>,
     /// The databases that have unlogged tables.
     pub unlogged: Vec<String>,
+    pub sites: Vec<SiteLine>,
     pub prospects: Vec<Prospect>,
     pub problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
@@ -140,6 +142,7 @@ impl Report {
             blocks_commits: false,
             exceptions: Vec::new(),
             unlogged: Vec::new(),
+            sites: Vec::new(),
             prospects: Vec::new(),
             problems: Vec::new(),
             untested: Vec::new(),
@@ -287,6 +290,7 @@ impl Report {
             } else if self.awaits_repair {
                 text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
             }
+            text.extend(self.sites.iter().map(|it| escape::line(&it.text) + "\n"));
             text.extend(self.prospects.iter().map(|it| format!("{it}\n")));
         }
         for router in &self.routers {
@@ -359,6 +363,7 @@ impl Report {
         let problems: Vec<Problem> = self.problems.iter().cloned().chain(released).collect();
         json!({
             "incident": incident, "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
+            "sites": (self.works() == Some(true)).then_some(&self.sites),
             "routers": self.routers,
             "advice": self.advice,
             "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },

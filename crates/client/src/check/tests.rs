@@ -178,6 +178,7 @@ fn the_store_must_survive_the_leaders_host() {
         ];
         let members = members
             .map(|(address, state)| StoreMember {
+                site: None,
                 address: address.into(),
                 state,
             })

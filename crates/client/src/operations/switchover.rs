@@ -23,6 +23,8 @@ pub struct Plan {
     pub kind: Kind,
     pub leader: Option<Member>,
     pub candidate: Option<Member>,
+    /// The site of the next leader, if there is no candidate.
+    pub site: Option<String>,
     /// ISO 8601.
     pub scheduled_at: Option<String>,
 }
@@ -57,6 +59,9 @@ pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome
     if plan.kind == Kind::Switchover {
         body.insert("leader".into(), name(&plan.leader));
     }
+    if let Some(site) = &plan.site {
+        body.insert("site".into(), json!(site));
+    }
     if let Some(at) = &plan.scheduled_at {
         body.insert("scheduled_at".into(), json!(at));
     }
@@ -87,6 +92,7 @@ pub async fn switch_to(remote: &Remote, cluster: &Cluster, candidate: Member) ->
         kind: Kind::Switchover,
         leader: leader(cluster),
         candidate: Some(candidate),
+        site: None,
         scheduled_at: None,
     };
     request(remote, cluster, &plan).await

@@ -107,10 +107,17 @@ async fn confirmed(
 }
 
 pub fn require_possible(cluster: &Cluster, candidate: &MemberName) -> Result<(), String> {
+    let mode = global_config(cluster).synchronous_cross_site;
+    let site = cluster
+        .leader_member()
+        .and_then(|it| it.data.site.as_deref());
     let obstacle = match cluster.member(candidate).map(|it| &it.data) {
         None => "it has left the cluster",
         Some(_) if global_config(cluster).pause => "the cluster is paused",
         Some(data) if data.tags.nosync() => "it has the tag nosync",
+        Some(data) if !mode.admits(site, data.site.as_deref()) => {
+            "synchronous_cross_site excludes its site"
+        }
         Some(data) if data.replication_state != Some(ReplicationState::Streaming) => {
             "it does not stream"
         }

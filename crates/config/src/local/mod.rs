@@ -44,6 +44,8 @@ pub struct LocalConfig {
     pub name: MemberName,
     /// First component of the store's paths, as configured (`service` when it is not).
     pub namespace: String,
+    /// The zone or data center of the host.
+    pub site: Option<String>,
     /// The REST API that this member serves.
     pub restapi: RestApi,
     /// How this member calls the REST API of others.
@@ -92,6 +94,7 @@ impl LocalConfig {
             scope: section.required("scope", "Give the cluster a name, the same on all members")?,
             name: MemberName::new(name),
             namespace: namespace(section)?,
+            site: site(root),
             restapi: RestApi::parse(root)?,
             ctl: Ctl::parse(root)?,
             log: Log::parse(root, warnings)?,
@@ -139,6 +142,11 @@ pub(crate) fn citus(value: &Value) -> Option<Citus> {
         group: CitusGroup(value.get("group")?.as_u64()?.try_into().ok()?),
         database: value.get("database")?.as_str()?.to_owned(),
     })
+}
+
+/// A value that is not text counts as absent, because files of earlier releases may use this key for something else.
+pub(crate) fn site(root: &Map) -> Option<String> {
+    Section::new("", root).text("site").ok().flatten()
 }
 
 /// `/<namespace>/<scope>` with repeated slashes collapsed.

@@ -45,6 +45,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Name of the member, unique in the cluster. It is also the `application_name` of its replication connections.";
             "scope" Text, Required, AgentRestart, Env =>
                 "Name of the cluster, the same on all members. It is also PostgreSQL's `cluster_name`.";
+            "site" Unchecked(&Text), Unset, Live, Env =>
+                "The zone or data center of the host. A witness has one too.";
             "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
                 "Accepted for compatibility.";
             "thread_stack_size" StackSize, Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
@@ -125,6 +127,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "If no synchronous standby is left, writes wait for one instead of continuing without it.";
             "synchronous_node_count" Number(1), Is("1"), Live =>
                 "Number of synchronous standbys.";
+            "synchronous_cross_site" Unchecked(&Word(&["any", "prefer_remote", "remote_only", "prefer_local", "local_only", "balanced"])), Is("any"), Live =>
+                "The sites from which the synchronous standbys come, seen from the leader's `site`. With `prefer_remote`, the cluster survives the loss of that site.";
             "maximum_lag_on_syncnode" Bytes(-1), Is("-1"), Live =>
                 "A synchronous standby that is further behind is replaced by another. With 0 or less, it is not.";
         },

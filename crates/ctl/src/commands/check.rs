@@ -82,7 +82,12 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
     {
         refuse!("Member {name} is not a replica of cluster {scope}");
     }
+    let site = super::switchover::requested_site(context, &cluster)?;
     let facts = collect(&remote, &target, &cluster, Depth::Thorough).await;
+    let of_site = (cluster.members.iter())
+        .filter(|it| site.is_some() && it.data.site == site && !cluster.is_led_by(&it.name))
+        .min_by_key(|it| facts.forecast(Some(&it.name)).winners.is_empty());
+    let chosen = chosen.or(of_site.map(|it| it.name.clone()));
     let candidate = chosen.or_else(|| facts.forecast(None).winners.into_iter().next());
     Ok(Report {
         is_switchover: true,

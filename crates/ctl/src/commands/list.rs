@@ -66,13 +66,17 @@ async fn show(
     style: Style,
 ) -> Result<(), Failure> {
     let extended = context.options.is_set("extended");
-    let clusters = Clusters::read(context, remote, target).await?;
+    let mut clusters = Clusters::read(context, remote, target).await?;
+    let (verdict, problems) = (clusters.main().verdict().cloned(), clusters.problems());
+    if let Some(site) = context.options.text("site") {
+        clusters.retain_members(|it| it.data.site.as_deref() == Some(site));
+    }
     let table = member_table(&target.scope, clusters.view(target), extended, style);
     context.console.write(&table)?;
     if !matches!(style, Style::List(Format::Pretty) | Style::Topology) {
         return Ok(());
     }
-    let failing = clusters.main().verdict().filter(|it| !it.works);
+    let failing = verdict.filter(|it| !it.works);
     let verdict = failing.map(|it| {
         format!(
             "{} Checked {} ago.",
@@ -80,10 +84,7 @@ async fn show(
             span(jiff::Timestamp::now().duration_since(it.at).abs())
         )
     });
-    for line in verdict
-        .into_iter()
-        .chain(problem_lines(&clusters.problems()))
-    {
+    for line in verdict.into_iter().chain(problem_lines(&problems)) {
         match context.program {
             Program::Primacy => context.print(format!(" {line}"))?,
             // Scripts search the output of patronictl for names and roles.

@@ -163,7 +163,11 @@ async fn plan(
     if kind == Kind::Switchover {
         choose_leader(context, target, cluster).await?;
     }
-    let candidate = choose_candidate(context, scope, cluster, kind).await?;
+    let site = requested_site(context, cluster)?;
+    let candidate = match site {
+        Some(_) => None,
+        None => choose_candidate(context, scope, cluster, kind).await?,
+    };
     if kind == Kind::Failover {
         if let Some(candidate) = &candidate
             && let Some(loss) = failover::loss(remote, cluster, candidate).await
@@ -206,8 +210,39 @@ async fn plan(
         kind,
         leader,
         candidate,
+        site,
         scheduled_at,
     })
+}
+
+/// Returns `--site`, if a member there may lead.
+pub(super) fn requested_site(
+    context: &Context,
+    cluster: &Cluster,
+) -> Result<Option<String>, Failure> {
+    let Some(site) = context.options.text("site") else {
+        return Ok(None);
+    };
+    for option in ["candidate", "make-synchronous"] {
+        if context.options.text(option).is_some() || context.options.is_set(option) {
+            return Err(context
+                .options
+                .invalid(format!("'--site' cannot be used with '--{option}'.")));
+        }
+    }
+    // Patroni 4.1 and earlier releases would choose any member.
+    if let Some(leader) = cluster.leader_member().filter(|it| it.data.site.is_none()) {
+        refuse!(
+            "The leader {} has no site. Name a member with --candidate",
+            leader.name
+        );
+    }
+    let may_lead = |it: &Member| !cluster.is_led_by(&it.name) && !it.data.tags.nofailover();
+    let mut members = cluster.members.iter();
+    if !members.any(|it| it.data.site.as_deref() == Some(site) && may_lead(it)) {
+        refuse!("Site {site} has no replica that may lead. `primacy list` shows the sites");
+    }
+    Ok(Some(site.to_owned()))
 }
 
 async fn choose_leader(
@@ -377,6 +412,7 @@ async fn write_request(
     let text = FailoverRequest::to_json(
         leader.map(|member| member.name.as_str()),
         plan.candidate.as_ref().map(|member| member.name.as_str()),
+        plan.site.as_deref(),
         plan.scheduled_at.as_deref(),
     );
     remote

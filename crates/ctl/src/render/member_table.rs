@@ -82,6 +82,8 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
 /// Returns the document of `GET /cluster`, with each member's release.
 fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let mut document = cluster_document(cluster, scope);
+    // `--site` may have omitted the leader from the members.
+    document.extend((!cluster.is_unlocked()).then(|| ("has_leader".into(), json!(true))));
     let listed = document.get_mut("members").and_then(Value::as_array_mut);
     for listed in listed.into_iter().flatten() {
         let member = cluster.members.iter().find(|it| listed["name"] == *it.name);
@@ -136,7 +138,7 @@ fn footer(document: &Map<String, Value>) -> String {
     let members = document.get("members").and_then(Value::as_array);
     let leads =
         |member: &Value| matches!(member["role"].as_str(), Some("leader" | "standby_leader"));
-    let advice = match members.into_iter().flatten().any(leads) {
+    let advice = match document.contains_key("has_leader") {
         true => {
             "If its WAL has diverged and this persists, run `reinit` for it, which replaces its data"
         }
@@ -156,6 +158,7 @@ fn footer(document: &Map<String, Value>) -> String {
             (" Switchover scheduled at", "at"),
             ("from", "from"),
             ("to", "to"),
+            ("to site", "site"),
         ] {
             if let Some(value) = switchover.get(key).and_then(Value::as_str) {
                 text.push_str(&format!("{label:>24}: {value}\n"));
@@ -189,9 +192,11 @@ fn columns(
     if matches!(view, View::Groups(_)) || matches!(view, View::Group(..)) && !for_people {
         columns.push(Column::right("Group"));
     }
+    let has_sites = !rows.iter().map(|row| &row["Site"]).all_equal()
+        || any("Site") && (extended || !for_people);
+    columns.extend([Column::left("Member"), Column::left("Host")]);
+    columns.extend(has_sites.then_some(Column::left("Site")));
     columns.extend([
-        Column::left("Member"),
-        Column::left("Host"),
         Column::left("Role"),
         Column::left("State"),
         Column::right("TL"),
@@ -304,6 +309,7 @@ fn row(member: &Map<String, Value>, with_port: bool, style: Style) -> Map<String
     let mut row = Map::new();
     let mut put = |name: &str, value: Value| row.insert(name.to_owned(), value);
     put("Host", json!(host));
+    put("Site", json!(text(member, "site")));
     put("Role", json!(title_case(text(member, "role"))));
     put("State", json!(text(member, "state")));
     put("TL", member.get("timeline").cloned().unwrap_or(json!("")));

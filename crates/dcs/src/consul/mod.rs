@@ -339,6 +339,7 @@ impl Store for Consul {
             let address = format!("{host}:{port}");
             let is_server = tags["role"] == "consul" && agent["Status"] != LEFT;
             is_server.then(|| StoreMember {
+                site: None,
                 state: match agent["Status"].as_u64() {
                     Some(ALIVE) if leader == address.as_str() => StoreMemberState::Leader,
                     Some(ALIVE) => StoreMemberState::Follower,

@@ -258,6 +258,7 @@ impl<A: Api> Pool<A> {
             let id = number(&member["ID"]);
             let responds = checked.iter().any(|it| it.member == id);
             StoreMember {
+                site: None,
                 address: urls_of(member).next().unwrap_or_default(),
                 state: match responds {
                     false => StoreMemberState::Silent,

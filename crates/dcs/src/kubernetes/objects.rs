@@ -50,12 +50,19 @@ pub(super) enum Slot {
     Member,
 }
 
-const FAILOVER: Slot = Slot::Fields("failover", &["leader", "member", "scheduled_at"]);
+const FAILOVER: Slot = Slot::Fields("failover", &["leader", "member", "site", "scheduled_at"]);
 const SYNC: Slot = Slot::Fields(
     "sync",
     &["leader", "sync_standby", "quorum", "promoted_from"],
 );
-const STATUS: [&str; 5] = ["optime", "slots", "retain_slots", "flushed", "archived"];
+const STATUS: [&str; 6] = [
+    "optime",
+    "slots",
+    "retain_slots",
+    "current_site",
+    "flushed",
+    "archived",
+];
 
 /// The keys that are stored in the cluster's objects, and not in pods.
 const SLOTS: [Slot; 9] = [
@@ -122,6 +129,10 @@ impl Slot {
                     text(
                         "retain_slots",
                         retained.map(|it| json!(it.retain_slots).to_string()),
+                    ),
+                    text(
+                        "current_site",
+                        status.and_then(|it| it.current_site.clone()),
                     ),
                     text("flushed", flushed.map(|it| json!(it).to_string())),
                     text("archived", archived),
@@ -410,7 +421,7 @@ mod tests {
             (
                 "status",
                 r#"{"optime":5,"slots":{"a":7}}"#,
-                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null, "flushed": null, "archived": null}),
+                json!({"optime": "5", "slots": r#"{"a":7}"#, "retain_slots": null, "current_site": null, "flushed": null, "archived": null}),
             ),
             (
                 "sync",

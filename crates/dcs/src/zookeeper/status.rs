@@ -30,7 +30,11 @@ pub(super) async fn members(client: &Client, limit: Limit) -> Result<Vec<StoreMe
             // The server is down or has no quorum.
             None => StoreMemberState::Silent,
         };
-        Some(StoreMember { address, state })
+        Some(StoreMember {
+            address,
+            state,
+            site: None,
+        })
     };
     Ok(servers
         .into_iter()

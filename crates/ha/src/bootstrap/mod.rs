@@ -175,10 +175,11 @@ pub(crate) fn first_job(global: &GlobalConfig) -> Job {
     }
 }
 
-/// Returns the member to copy: a running member tagged `clonefrom`, or else the leader. This member's name selects among several.
+/// Returns the member to copy: a running member tagged `clonefrom`, or else the leader. A source in this member's site goes first.
+/// This member's name selects among several.
 pub(crate) fn clone_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
     let leader = cluster.leader_member()?;
-    let willing: Vec<&Member> = s
+    let mut willing: Vec<&Member> = s
         .others(cluster)
         .filter(|member| {
             member.name != leader.name
@@ -187,6 +188,10 @@ pub(crate) fn clone_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Sourc
                 && member.data.connection().is_some()
         })
         .collect();
+    let is_near = |member: &&Member| s.local.site.is_some() && member.data.site == s.local.site;
+    if is_near(&leader) || willing.iter().any(is_near) {
+        willing.retain(is_near);
+    }
     if willing.is_empty() {
         return member_source(leader, true);
     }

@@ -196,6 +196,10 @@ impl Machine {
         &self.global
     }
 
+    pub fn site(&self) -> Option<&str> {
+        self.local.site.as_deref()
+    }
+
     pub fn memory(&self) -> &Memory {
         &self.memory
     }

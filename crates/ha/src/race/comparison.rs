@@ -11,6 +11,7 @@ use crate::decision::LogLevel;
 use crate::eligibility::excess_lag;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
+use crate::sites;
 use crate::situation::Situation;
 
 pub(super) fn compare_with_peers(
@@ -121,13 +122,20 @@ pub(super) fn compare_with_peers(
         };
         let priority = peer.tags.failover_priority();
         let own = s.local.tags.failover_priority();
-        // All other members defer to the operator's candidate, regardless of priority.
-        if !chosen
-            && theirs.equals(mine)
-            && mine.position != Lsn::ZERO
-            && own < priority
-            && exempt != Some(name)
-        {
+        // All other members defer to the operator's candidate, regardless of site and priority.
+        let is_tie =
+            !chosen && theirs.equals(mine) && mine.position != Lsn::ZERO && exempt != Some(name);
+        let [is_here, is_there] =
+            [&s.local.site, &peer.site].map(|site| sites::is_preferred(s, cluster, site.as_ref()));
+        if is_tie && is_there && !is_here {
+            let site = peer.site.as_deref().unwrap_or_default();
+            why.record(
+                Rule::RacePeerSite,
+                format!("{name} has the same WAL position, and is in the preferred site {site}"),
+            );
+            return Ok(false);
+        }
+        if is_tie && is_here == is_there && own < priority {
             why.record_and_log(
                 Rule::RacePeerPriority,
                 LogLevel::Info,

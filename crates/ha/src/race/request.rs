@@ -181,7 +181,7 @@ pub(super) fn failover_after_winning(
     let request = cluster.failover.as_ref()?;
     let text = match (&request.leader, &request.candidate) {
         (_, Some(candidate)) if s.global.pause && !s.is_primary() => {
-            FailoverRequest::to_json(None, Some(candidate), None)
+            FailoverRequest::to_json(None, Some(candidate), None, None)
         }
         _ => FailoverRequest::CLEARED.to_owned(),
     };

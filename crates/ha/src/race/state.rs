@@ -27,6 +27,7 @@ pub struct PeerReport {
     pub timeline: Option<Timeline>,
     /// The primary that wrote the end of this standby's WAL, if its agent knows it.
     pub wal_writer: Option<MemberName>,
+    pub site: Option<String>,
     pub tags: Tags,
     /// The member's watchdog is required but does not work.
     pub watchdog_failed: bool,
@@ -55,6 +56,7 @@ impl PeerReport {
                 .get("written_by")
                 .and_then(Value::as_str)
                 .map(Into::into),
+            site: document["site"].as_str().map(Into::into),
             tags: document
                 .get("tags")
                 .map(Tags::from_json)

@@ -29,6 +29,7 @@ use crate::leader::demotion::demote;
 use crate::race::votes::promoted_from;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
+use crate::sites;
 use crate::situation::Situation;
 
 /// Time between checks whether an added standby has confirmed.
@@ -608,13 +609,13 @@ fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
     }
     let count = node_count(s);
     let quorum = s.global.synchronous_mode == SynchronousMode::Quorum;
-    candidates
+    let mut members = candidates.into_iter().map(|(member, ..)| member).collect();
+    sites::arrange(s, &mut members, count);
+    members
         .into_iter()
         .enumerate()
-        .filter(|(index, (member, ..))| {
-            *index < count || (quorum && !member.data.tags.nofailover())
-        })
-        .map(|(_, (member, ..))| member.name.clone())
+        .filter(|(index, member)| *index < count || (quorum && !member.data.tags.nofailover()))
+        .map(|(_, member)| member.name.clone())
         .collect()
 }
 
@@ -660,6 +661,8 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
     if member.data.tags.nosync() {
         return format!("{name} has opted out of synchronous replication");
     }
+    let mode = s.global.synchronous_cross_site;
+    let is_in_other_site = !mode.prefers(s.local.site.as_deref(), member.data.site.as_deref());
     if s.wal().is_some_and(|wal| is_ambiguous(s, wal, name)) {
         return format!("another server streams as {name}, PostgreSQL cannot tell them apart");
     }
@@ -671,6 +674,9 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
         (_, None) => format!("{name} does not stream from this server"),
         (Some(State::Running), Some(sender)) if sender.state != "streaming" => {
             format!("{name} does not stream: {}", sender.state)
+        }
+        (Some(State::Running), Some(_)) if is_in_other_site => {
+            format!("synchronous_cross_site prefers another site than that of {name}")
         }
         (Some(State::Running), Some(_)) => {
             let limit = match s.global.maximum_lag_on_syncnode {

@@ -236,6 +236,7 @@ fn race_replaced_primary_can_be_chosen() {
     assert!(why.contains("the leader in /sync is pg3"), "{why}");
     let ask = |driver: &mut Driver, leader: Option<&str>, candidate: &str| {
         driver.cluster.failover = Some(FailoverRequest {
+            site: None,
             leader: leader.map(Into::into),
             candidate: Some(candidate.into()),
             scheduled_at: None,

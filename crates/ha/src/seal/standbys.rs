@@ -136,8 +136,17 @@ impl StandbyWatch {
         has_ended
     }
 
-    /// Returns the standbys that have held up commits for too long. `timeout` is `standby_silence_timeout`.
-    pub fn silent(&self, cluster: &Cluster, timeout: Duration, now: Moment) -> Vec<SilentStandby> {
+    /// Returns the standbys that have held up commits for too long.
+    pub fn silent(
+        &self,
+        cluster: &Cluster,
+        global: &GlobalConfig,
+        now: Moment,
+    ) -> Vec<SilentStandby> {
+        let timeout = global.standby_silence_timeout;
+        let site = cluster
+            .leader_member()
+            .and_then(|it| it.data.site.as_deref());
         let member_of = |connection: &StandbyConnection| {
             let mut members = cluster.members.iter();
             members.find(|member| {
@@ -158,7 +167,11 @@ impl StandbyWatch {
             let member = member_of(connection).filter(|_| now.since(*changed_at) >= INTERVAL)?;
             let has_replacement = self.connections.iter().any(|(other, _)| {
                 other.flushed > connection.flushed
-                    && member_of(other).is_some_and(|other| pulses_ended_at(other).is_none())
+                    && member_of(other).is_some_and(|other| {
+                        pulses_ended_at(other).is_none()
+                            && (global.synchronous_cross_site)
+                                .admits(site, other.data.site.as_deref())
+                    })
             });
             let last_pulse = pulses_ended_at(member);
             let limit = match (has_replacement, last_pulse) {
@@ -224,8 +237,7 @@ mod tests {
             connections.extend(case.spare_until.map(|until| connection(3, until)));
             watch.record(connections, now);
             observations += 1;
-            let timeout = world.global.standby_silence_timeout;
-            if let Some(silent) = watch.silent(&world.cluster, timeout, now).pop() {
+            if let Some(silent) = watch.silent(&world.cluster, &world.global, now).pop() {
                 let end = now + silent.last_chance.unwrap_or_default();
                 return (Some(end.0.as_millis() as u64), observations);
             }

@@ -28,6 +28,7 @@ type Seals = BTreeMap<MemberName, Result<SealReport, String>>;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank<'a> {
     flushed: Lsn,
+    is_in_leaders_site: bool,
     priority: i64,
     name: Reverse<&'a MemberName>,
 }
@@ -156,9 +157,10 @@ fn preferred_candidate<'a>(
             theirs if theirs.priority > own.priority => Some(FOLLOWER_TIMEOUT),
             _ => Some(PREFERENCE_DELAY),
         },
-        // It may respond yet.
+        // It may respond yet. Its site is no reason to wait, because it may be lost with the leader.
         Err(_) => {
-            (rank(cluster, name, mine.flushed).priority > own.priority).then_some(PREFERENCE_DELAY)
+            let theirs = rank(cluster, name, mine.flushed);
+            (theirs > own && theirs.priority > own.priority).then_some(PREFERENCE_DELAY)
         }
     };
     let voters = seals
@@ -170,8 +172,10 @@ fn preferred_candidate<'a>(
 
 fn rank<'a>(cluster: &Cluster, name: &'a MemberName, flushed: Lsn) -> Rank<'a> {
     let member = cluster.member(name);
+    let site = member.and_then(|member| member.data.site.as_ref());
     Rank {
         flushed,
+        is_in_leaders_site: site.is_some() && site == cluster.status.current_site.as_ref(),
         priority: member.map_or(0, |member| member.data.tags.failover_priority()),
         name: Reverse(name),
     }

@@ -56,6 +56,7 @@ pub(crate) fn published(
         optime: wal.position(),
         slots,
         retain_slots: retain.cloned().collect(),
+        current_site: local.site.clone(),
         flushed: None,
         archived: super::archive::published(wal, cluster),
     }

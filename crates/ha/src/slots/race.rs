@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use primacy_model::{Cluster, MemberName, SlotKind};
+use primacy_model::{Cluster, MemberName, SlotKind, Tags};
 
 use super::ahead_of_holders;
 use crate::race::failover_limitation;
 use crate::race::position::WalPosition;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
+use crate::sites;
 use crate::situation::Situation;
 use crate::time::Moment;
 
@@ -63,13 +64,20 @@ fn lacking(s: &Situation<'_>, cluster: &Cluster) -> BTreeSet<String> {
 
 /// Returns another member that could also win.
 fn as_good<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a MemberName> {
-    let (mine, priority) = (WalPosition::of(s.wal()?), s.local.tags.failover_priority());
+    let rank = |site: &Option<String>, tags: &Tags| {
+        let is_preferred = sites::is_preferred(s, cluster, site.as_ref());
+        (is_preferred, tags.failover_priority())
+    };
+    let (mine, own) = (
+        WalPosition::of(s.wal()?),
+        rank(&s.local.site, &s.local.tags),
+    );
     let found = s.peers?.iter().find(|(name, peer)| {
         peer.as_ref().is_some_and(|peer| {
             peer.in_recovery
                 && failover_limitation(peer).is_none()
                 && WalPosition::of_peer(peer).equals(mine)
-                && peer.tags.failover_priority() >= priority
+                && rank(&peer.site, &peer.tags) >= own
                 && (!s.sync_is_active(cluster) || cluster.sync.has_member(name))
         })
     });

@@ -78,7 +78,18 @@ pub(super) fn possible_for(
             false
         }
     });
-    let able = able.count();
+    let able: Vec<&MemberName> = able.collect();
+    if let Some(site) = request.and_then(|request| request.site.as_ref()) {
+        let mut members = able.iter().filter_map(|name| cluster.member(name));
+        if !members.any(|member| member.data.site.as_ref() == Some(site)) {
+            why.record(
+                Rule::SwitchoverCandidates,
+                format!("there is no candidate in site {site}"),
+            );
+            return Ok(false);
+        }
+    }
+    let able = able.len();
     if s.needs_votes(cluster) && candidate.is_none() {
         let needed = cluster.sync.quorum as usize + 1;
         why.record(

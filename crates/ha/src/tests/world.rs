@@ -58,6 +58,7 @@ impl World {
         World {
             local: Local {
                 name: me.into(),
+                site: None,
                 tags: Tags::default(),
                 conn_url: format!("postgres://{me}:5432/postgres"),
                 api_url: url(me),
@@ -159,6 +160,7 @@ impl World {
             position: Lsn(position.unwrap_or(0)),
             timeline: Some(Timeline(1)),
             wal_writer: None,
+            site: None,
             tags: Tags::default(),
             watchdog_failed: false,
             failsafe_active: false,
@@ -180,6 +182,7 @@ impl World {
         self.cluster.failover = Some(FailoverRequest {
             leader: leader.map(Into::into),
             candidate: candidate.map(Into::into),
+            site: None,
             scheduled_at: None,
             version: Version(9),
         });
@@ -228,13 +231,30 @@ impl World {
         self
     }
 
+    /// Gives pg1, pg2, and so on the sites that these letters name, also in their reports. `-` stands for none.
+    pub(crate) fn sites(mut self, letters: &str) -> World {
+        let site = |name: &str| {
+            let index = name[2..].parse::<usize>().expect("a number") - 1;
+            Some(letters[index..=index].to_owned()).filter(|it| it != "-")
+        };
+        self.local.site = site(&self.local.name);
+        self.cluster.status.current_site = site("pg1");
+        for member in &mut self.cluster.members {
+            member.data.site = site(&member.name);
+        }
+        for (name, report) in self.peers.iter_mut().flatten() {
+            report.iter_mut().for_each(|it| it.site = site(name));
+        }
+        self
+    }
+
     pub(crate) fn tags(mut self, tags: Value) -> World {
         self.local.tags = Tags::from_json(&tags);
         self
     }
 
-    pub(crate) fn decide(&self) -> Decision {
-        let decision = decide(&Situation {
+    pub(crate) fn inspect<T>(&self, rule: impl FnOnce(&Situation<'_>) -> T) -> T {
+        rule(&Situation {
             now: NOW,
             wall: Timestamp::UNIX_EPOCH,
             local: &self.local,
@@ -250,7 +270,11 @@ impl World {
             job: self.job.as_ref(),
             peers: self.peers.as_ref(),
             answers: &self.answers,
-        });
+        })
+    }
+
+    pub(crate) fn decide(&self) -> Decision {
+        let decision = self.inspect(decide);
         // Every step must have a reason.
         let rests = matches!(
             decision.step,

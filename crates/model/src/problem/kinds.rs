@@ -64,6 +64,9 @@ kinds! {
     Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. A check finds it."
         => "Complete the update.";
 
+    SiteNotSurvived "site.not-survived" Warning: "No member would accept writes after the loss of this site: only the site has each commit, no member outside may lead, or it has half of the embedded store's votes."
+        => "Set `synchronous_cross_site: prefer_remote`, add a member in another site, or move a vote to a witness in a third one. The text names the cause.";
+
     StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
         => "Check the store and the network with `primacy store status`.";
     StoreRefusesWrites "store.refuses-writes" Critical: "The store responds, and refuses writes. The leader keeps its lock, but no failover is possible, and `list` shows old values."

@@ -14,6 +14,7 @@ pub(crate) mod safe_advice;
 pub(crate) mod sealed;
 pub(crate) mod short_outage;
 pub(crate) mod single_writer;
+pub(crate) mod site_forecast;
 
 use std::fmt;
 
@@ -57,6 +58,7 @@ invariants! {
     WalIsContact "wal-is-contact",
     StandbyCanFollow "standby-can-follow",
     ShortOutage "short-outage",
+    SiteForecast "site-forecast",
     HostStaysUp "host-stays-up",
     LastCopy "last-copy",
     SafeAdvice "safe-advice",

@@ -273,6 +273,28 @@ impl World {
         });
     }
 
+    /// Models `GET /patroni`.
+    pub(crate) fn peer_report(&mut self, peer: NodeId) -> Option<PeerReport> {
+        self.observe(peer).wal.map(|wal| PeerReport {
+            in_recovery: !wal.is_primary(),
+            position: wal.position(),
+            is_replaying_local_wal: wal.is_replaying_local_wal
+                || self.machine(peer).is_some_and(Machine::has_lost_wal),
+            timeline: wal.timeline_in_use(),
+            wal_writer: self
+                .machine(peer)
+                .and_then(Machine::wal_writer)
+                .filter(|(_, timeline)| wal.timeline_in_use() == Some(*timeline))
+                .map(|(name, _)| name),
+            site: self.machine(peer).and_then(Machine::site).map(Into::into),
+            tags: self
+                .machine(peer)
+                .map_or_else(Tags::default, Machine::effective_tags),
+            watchdog_failed: false,
+            failsafe_active: self.failsafe_is_active(peer),
+        })
+    }
+
     /// Models `peers::ask_members`: asks all members in parallel with a timeout. Each makes a new observation.
     fn ask_peers(&mut self, task: AgentTask, members: Vec<primacy_model::MemberName>) {
         use std::cell::RefCell;
@@ -298,23 +320,7 @@ impl World {
                     return;
                 };
                 world.agent_after(asked, look, move |world| {
-                    let report = world.observe(peer).wal.map(|wal| PeerReport {
-                        in_recovery: !wal.is_primary(),
-                        position: wal.position(),
-                        is_replaying_local_wal: wal.is_replaying_local_wal
-                            || world.machine(peer).is_some_and(Machine::has_lost_wal),
-                        timeline: wal.timeline_in_use(),
-                        wal_writer: world
-                            .machine(peer)
-                            .and_then(Machine::wal_writer)
-                            .filter(|(_, timeline)| wal.timeline_in_use() == Some(*timeline))
-                            .map(|(name, _)| name),
-                        tags: world
-                            .machine(peer)
-                            .map_or_else(Tags::default, Machine::effective_tags),
-                        watchdog_failed: false,
-                        failsafe_active: world.failsafe_is_active(peer),
-                    });
+                    let report = world.peer_report(peer);
                     if !world.network.passes(End::Node(peer), End::Node(node)) {
                         return;
                     }

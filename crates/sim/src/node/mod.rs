@@ -78,6 +78,7 @@ pub(crate) struct Node {
     /// `patroni.dynamic.json`.
     dynamic: Map<String, Value>,
     pub(crate) tags: Tags,
+    pub(crate) site: Option<String>,
     /// `remove_data_directory_on_diverged_timelines`.
     remove_diverged: bool,
     /// `fencing.mode` is `required`.
@@ -174,6 +175,7 @@ impl Node {
                 Some((of, tags)) if *of == id => Tags::from_json(tags),
                 _ => Tags::default(),
             },
+            site: plan.sites.chars().nth(id).and_then(crate::sites::name),
             without_rewind: plan.without_rewind,
             takeover_method: match plan.two_writes {
                 true => TakeoverMethod::TwoWrites,
@@ -195,6 +197,7 @@ impl Node {
             conn_url: format!("postgres://{name}:5432/postgres"),
             api_url: format!("http://{name}:8008/patroni"),
             name: name.into(),
+            site: self.site.clone(),
             tags: self.tags.clone(),
             proxy_url: None,
             watchdog: self.watchdog.clone(),

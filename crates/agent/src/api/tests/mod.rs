@@ -48,6 +48,7 @@ pub(super) fn replica() -> StatusSnapshot {
         failsafe_until: None,
         is_lease_renewed: false,
         tags: Default::default(),
+        site: None,
         configured_tags: Default::default(),
         may_have_diverged: false,
         has_lost_wal: false,

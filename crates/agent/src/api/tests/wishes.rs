@@ -228,6 +228,7 @@ fn requests_that_do_not_fit_the_cluster_are_refused() {
 #[test]
 fn a_candidate_must_be_able_to_take_over() {
     let peer = |tags: Value, watchdog_failed| PeerReport {
+        site: None,
         is_replaying_local_wal: false,
         failsafe_active: false,
         in_recovery: true,

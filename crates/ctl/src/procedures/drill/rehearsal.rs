@@ -124,6 +124,7 @@ impl Rehearsal<'_> {
             kind: switchover::Kind::Switchover,
             leader: Some(from.clone()),
             candidate: Some(candidate.clone()),
+            site: None,
             scheduled_at: None,
         };
         let Outcome { status, code, text } =

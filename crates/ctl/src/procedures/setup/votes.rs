@@ -106,6 +106,7 @@ mod tests {
                 .iter()
                 .zip('a'..)
                 .map(|(state, name)| StoreMember {
+                    site: None,
                     address: name.into(),
                     state: *state,
                 })

@@ -1,0 +1,64 @@
+//! Sites: the zones or data centers of the members.
+//!
+//! A site only changes which members are preferred. It changes neither the order of the writes to `/sync` nor any vote, so a wrong one
+//! can cost availability, but no acknowledged commit.
+
+pub(crate) mod loss;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_config::{CrossSite, SynchronousMode};
+use primacy_model::{Cluster, Member};
+
+use crate::situation::Situation;
+
+/// Maximum time for which a candidate leaves a free lock to a member of the preferred site. That member may respond, and still have lost
+/// the store together with its leader. A race in which a member is silent takes two seconds.
+const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns whether a candidate in this site goes first in the leader race, if the WAL is equal.
+pub(crate) fn is_preferred(s: &Situation<'_>, cluster: &Cluster, site: Option<&String>) -> bool {
+    let requested = cluster.failover.as_ref().and_then(|it| it.site.as_ref());
+    let limit = PREFERENCE_TIMEOUT + s.global.primary_race_backoff;
+    let since = s.memory.race.unlocked_since;
+    site.is_some()
+        && site == requested.or(cluster.status.current_site.as_ref())
+        && since.is_none_or(|since| s.now.since(since) < limit)
+}
+
+/// Applies `synchronous_cross_site` to the candidates for synchronous replication, of which commits need `count`.
+///
+/// The candidates come in order of preference, those that may lead first. These stay first: with only a remote `nofailover` member as
+/// its synchronous standby, the cluster would not even survive the loss of one host.
+pub(crate) fn arrange(s: &Situation<'_>, candidates: &mut Vec<&Member>, count: usize) {
+    let (mode, own) = (s.global.synchronous_cross_site, s.local.site.as_deref());
+    let is_quorum = s.global.synchronous_mode == SynchronousMode::Quorum;
+    if mode == CrossSite::Balanced && own.is_some() && !is_quorum {
+        return balance(candidates, own);
+    }
+    candidates.retain(|it| mode.admits(own, it.data.site.as_deref()));
+    let is_first_choice = |it: &Member| mode.prefers(own, it.data.site.as_deref());
+    candidates.sort_by_key(|it| (it.data.tags.nofailover(), !is_first_choice(it)));
+    // In quorum mode, any listed standby can confirm a commit. So the others are listed only to fill a shortage.
+    let mut places = 0..count;
+    candidates.retain(|it| places.next().is_some() || is_first_choice(it));
+}
+
+/// Takes one member of each site in turn, the leader's site last. Members without a site follow all others.
+fn balance(candidates: &mut Vec<&Member>, own: Option<&str>) {
+    let mut turns = BTreeMap::new();
+    let mut ranked: Vec<_> = candidates
+        .drain(..)
+        .map(|member| {
+            let site = member.data.site.as_deref();
+            let turn = turns.entry(site).and_modify(|it| *it += 1).or_insert(0);
+            let nofailover = member.data.tags.nofailover();
+            ((nofailover, site.is_none(), *turn, site == own), member)
+        })
+        .collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    candidates.extend(ranked.into_iter().map(|(_, member)| member));
+}

@@ -1,0 +1,93 @@
+//! The loss of a site has the result that `check` predicts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use primacy_config::SynchronousMode;
+use primacy_ha::{Machine, Replacement, SiteLoss, Survival};
+
+use super::{Invariant, liveness, short_outage};
+use crate::faults;
+use crate::world::{NodeId, World};
+
+/// Maximum time without a commit if `check` promises a few seconds. It includes the pauses of the clients.
+const FAST: Duration = Duration::from_secs(4);
+/// Time after the lease for the race, the promotion, and the first commit.
+const AFTER_LEASE: Duration = Duration::from_secs(15);
+/// Time for confirmations that were on their way when the site was lost.
+const IN_FLIGHT: Duration = Duration::from_millis(500);
+
+pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], lasts: Duration) {
+    let cluster = world.store.read();
+    let is_in_site = |node| world.machine(node).and_then(Machine::site) == Some(site);
+    let agents = || world.nodes.iter().filter_map(|node| node.agent.as_ref());
+    let excuses = [
+        (
+            !short_outage::is_settled(world),
+            "the cluster has not settled",
+        ),
+        (
+            (0..world.nodes.len()).any(|it| is_in_site(it) != nodes.contains(&it)),
+            "a site has changed",
+        ),
+        (world.plan.local_commits.is_some(), "local commits"),
+        (cluster.failover.is_some(), "a request in /failover"),
+        (
+            agents().any(|it| it.contact.is_backing_off())
+                || cluster
+                    .members
+                    .iter()
+                    .any(|it| it.data.false_alarm.is_some()),
+            "the timeout is raised",
+        ),
+    ];
+    if let Some(why) = super::first(excuses) {
+        return world.excused(Invariant::SiteForecast, why);
+    }
+    let Some(global) = world.machine(nodes[0]).map(|it| it.global().clone()) else {
+        return;
+    };
+    let reports = (0..world.nodes.len()).map(|it| (World::name(it).into(), world.peer_report(it)));
+    let losses = SiteLoss::all(&cluster, &global, &reports.collect(), &BTreeSet::new());
+    let Some(SiteLoss { survival, .. }) = losses.into_iter().find(|it| it.site == site) else {
+        return;
+    };
+    let is_fast = global.synchronous_mode != SynchronousMode::Off && !world.plan.without_rewind;
+    let slow = global.ttl + global.primary_race_backoff + AFTER_LEASE;
+    let (limit, leads, commits) = match survival {
+        Survival::NoLeader(_) => (slow, false, false),
+        Survival::TakesOver {
+            needs_lease,
+            blocks_commits,
+            ..
+        } => (
+            if is_fast && !needs_lease { FAST } else { slow },
+            true,
+            !blocks_commits,
+        ),
+        Survival::Continues { replacement, .. } => {
+            (FAST, true, replacement != Replacement::Blocked)
+        }
+    };
+    if lasts <= limit {
+        return;
+    }
+    let (lost_at, site, nodes) = (world.now(), site.to_owned(), nodes.to_vec());
+    world.hurry_clients();
+    world.after(limit, move |world| {
+        if faults::since(world, lost_at).count() > nodes.len() {
+            return world.excused(Invariant::SiteForecast, "a second fault");
+        }
+        world.judged(Invariant::SiteForecast);
+        let leader = world.store.leader.as_ref().map(|it| it.value);
+        let has_leader = leader.is_some_and(|it| !nodes.contains(&it));
+        let has_commits = world.clients.confirmed_at >= lost_at + IN_FLIGHT;
+        if (has_leader, has_commits) != (leads, commits) {
+            let text = format!(
+                "{limit:?} after the loss of site {site}, predicted as {survival:?}: leader {has_leader}, commits {has_commits}; {}",
+                liveness::summary(world)
+            );
+            world.violate(Invariant::SiteForecast, text);
+        }
+    });
+}
