@@ -27,8 +27,9 @@ pub(super) const LOG: &str = "postgresql.log";
 const UNUSED_MAX_AGE: Duration = Duration::from_secs(3600);
 
 /// Overrides the options in `pgbackrest.conf` with which a restore would be partial, or write into the running server's directories.
-const PLAIN: [&str; 7] = [
-    "--type=none",
+const PLAIN: [&str; 8] = [
+    "--type=default",
+    "--reset-recovery-option",
     "--no-link-all",
     "--reset-link-map",
     "--reset-tablespace-map",
@@ -197,6 +198,8 @@ impl RestoredCopy {
             format!("--set={}", plan.backup.label),
             self.path_option(),
         ]);
+        // `aim` replaces the recovery settings. A newer pgBackRest would refuse a backup that does not lead to the newest one.
+        command.arg("--target-timeline=current");
         // A restore empties the spool, which the running server's archiver uses.
         command.arg(format!(
             "--spool-path={}",
