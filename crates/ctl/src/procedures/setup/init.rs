@@ -9,7 +9,8 @@ use primacy_net::Method;
 use primacy_raft::RaftNode;
 use serde_json::json;
 
-use super::invitation::{Authorities, Blueprint, Invitation, Role};
+use super::invitation::{Blueprint, Invitation, Role};
+use super::keys::Authorities;
 use super::layout::Layout;
 use super::record::{FORMAT, Record, Stage};
 use super::{files, requirements, restored};

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::invitation::{Content, Invitation, Keys, Role};
+use super::invitation::{Content, Invitation, Role};
+use super::keys::Keys;
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{files, requirements};

@@ -9,6 +9,7 @@ mod installation;
 mod invitation;
 pub(crate) mod invite;
 pub(crate) mod join;
+mod keys;
 mod layout;
 mod record;
 pub(crate) mod rekey;

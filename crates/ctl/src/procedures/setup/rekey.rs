@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use primacy_model::ConnUrl;
 
-use super::invitation::{Authorities, Invitation, Role};
+use super::invitation::{Invitation, Role};
+use super::keys::Authorities;
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use crate::Failure;
