@@ -136,7 +136,10 @@ fn agent(name: &'static str, called: OsString, arguments: Vec<OsString>) -> Exit
         return version(name);
     }
     let args = match AgentArgs::from_arg_matches(&matches) {
-        Ok(args) => args,
+        Ok(args) => AgentArgs {
+            is_patroni: name == PATRONI,
+            ..args
+        },
         Err(error) => {
             let _ = error.print();
             return ExitCode::from(2);

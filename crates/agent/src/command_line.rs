@@ -45,6 +45,10 @@ pub struct AgentArgs {
     /// Copy PostgreSQL's log from standard input to standard error: the agent starts this process
     #[arg(long, hide = true)]
     pub relay_server_log: bool,
+
+    /// The program was called as `patroni`, and so validates as Patroni does.
+    #[arg(skip)]
+    pub is_patroni: bool,
 }
 
 /// This executable, whatever it is called and even if an upgrade has replaced it.
@@ -57,11 +61,7 @@ pub fn run(args: AgentArgs) -> Pin<Box<dyn Future<Output = ExitCode>>> {
 
 async fn run_mode(args: AgentArgs) -> ExitCode {
     if args.validate_config {
-        config_commands::validate(
-            args.configfile.as_deref(),
-            args.ignore_listen_port,
-            args.print,
-        )
+        config_commands::validate(&args).await
     } else if args.generate_sample_config {
         config_commands::generate_sample(args.configfile.as_deref())
     } else if args.generate_config {

@@ -11,22 +11,26 @@ use anyhow::{Context, anyhow, bail};
 use primacy_config::generate::{self, FIXME, Host, RunningServer};
 use primacy_config::{Effective, TimingLimits, Warning, layers, validate, yaml};
 use primacy_model::Secret;
-use primacy_postgres::{Conninfo, Credentials, Description, describe};
+use primacy_postgres::{Conninfo, Credentials, Description, Server, Settings, describe};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use crate::startup;
+use crate::{AgentArgs, startup};
 
 /// Maximum time to read the settings of a running server, which may be under load.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `--validate-config`: a line on standard error for each warning and each fault. The exit code is 1 if there is a fault.
-pub(crate) fn validate(path: Option<&Path>, ignore_listen_port: bool, print: bool) -> ExitCode {
-    let checked = || -> anyhow::Result<Vec<String>> {
+pub(crate) async fn validate(args: &AgentArgs) -> ExitCode {
+    let (path, ignore_listen_port) = (args.configfile.as_deref(), args.ignore_listen_port);
+    let checked = async || -> anyhow::Result<Vec<String>> {
         let tree = layers::load(path, &startup::environment())?;
         let options = validate::Options { ignore_listen_port };
-        let faults = validate::validate(&tree, options);
+        let faults = match args.is_patroni {
+            true => validate::validate(&tree, options),
+            false => validate::validate(&with_found_programs(tree.clone()).await, options),
+        };
         let (warnings, checked) = check_as_agent(&tree);
         for warning in warnings {
             eprintln!("Warning: {warning}");
@@ -46,12 +50,12 @@ pub(crate) fn validate(path: Option<&Path>, ignore_listen_port: bool, print: boo
             return Ok(faults);
         }
         checked?;
-        if print {
+        if args.print {
             print_out(&yaml::to_file(&validate::with_defaults(&tree)))?;
         }
         Ok(faults)
     };
-    match checked() {
+    match checked().await {
         Ok(faults) if faults.is_empty() => ExitCode::SUCCESS,
         Ok(faults) => {
             for fault in faults {
@@ -61,6 +65,22 @@ pub(crate) fn validate(path: Option<&Path>, ignore_listen_port: bool, print: boo
         }
         Err(error) => failed(&error),
     }
+}
+
+/// Sets an absent `bin_dir` to the directory in which the agent would find PostgreSQL's programs.
+async fn with_found_programs(mut tree: Value) -> Value {
+    let section = &tree["postgresql"];
+    let (Some(data_dir), None) = (section["data_dir"].as_str(), section.get("bin_dir")) else {
+        return tree;
+    };
+    let server = Server::new(Settings::new("", "", data_dir));
+    let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+    let major = server.data_version(deadline).await.ok().flatten();
+    let found = server.find_programs(major, deadline).await.ok();
+    if let Some(directory) = found.and_then(|(settings, _)| settings.bin_dir) {
+        tree["postgresql"]["bin_dir"] = directory.to_string_lossy().into();
+    }
+    tree
 }
 
 /// Reads the configuration as an agent does that creates a cluster with it. Returns the agent's warnings, and its error.
