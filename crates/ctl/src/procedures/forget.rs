@@ -86,5 +86,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .map_err(Failure::Refused)?;
     context.print(format!(
         "{name} is forgotten, and the members drop its slot."
-    ))
+    ))?;
+    if context.has_own_authorities() {
+        context.print("Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.")?;
+    }
+    Ok(())
 }
