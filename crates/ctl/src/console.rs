@@ -56,7 +56,7 @@ impl ErrorStream {
 
 enum Request {
     Line(oneshot::Sender<io::Result<String>>),
-    Everything(usize, oneshot::Sender<io::Result<String>>),
+    Everything(usize, oneshot::Sender<io::Result<Vec<u8>>>),
 }
 
 impl Console {
@@ -202,11 +202,12 @@ impl Console {
 
     /// Everything that is left of the input.
     pub(crate) async fn read_everything(&mut self) -> Result<String, Failure> {
-        self.read_at_most(MAX_INPUT_BYTES).await
+        String::from_utf8(self.read_bytes(MAX_INPUT_BYTES).await?)
+            .map_err(|error| Failure::refused(format!("cannot read the input: {error}")))
     }
 
-    /// Like [`Console::read_everything`], but fails for more than `limit` bytes.
-    pub(crate) async fn read_at_most(&mut self, limit: usize) -> Result<String, Failure> {
+    /// Like [`Console::read_everything`], but in any encoding. Fails for more than `limit` bytes.
+    pub(crate) async fn read_bytes(&mut self, limit: usize) -> Result<Vec<u8>, Failure> {
         self.ask(|reply| Request::Everything(limit, reply)).await
     }
 
@@ -220,10 +221,10 @@ impl Console {
         Ok(line.trim_end_matches(['\n', '\r']).to_owned())
     }
 
-    async fn ask(
+    async fn ask<T>(
         &mut self,
-        request: impl FnOnce(oneshot::Sender<io::Result<String>>) -> Request,
-    ) -> Result<String, Failure> {
+        request: impl FnOnce(oneshot::Sender<io::Result<T>>) -> Request,
+    ) -> Result<T, Failure> {
         let (reply, answer) = oneshot::channel();
         self.input
             .send(request(reply))
@@ -242,13 +243,12 @@ fn read_on_request(mut input: impl BufRead + Send + 'static) -> mpsc::Sender<Req
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
         for request in requests {
-            let _ = match request {
-                Request::Line(reply) => reply.send(read_line(&mut input)),
+            match request {
+                Request::Line(reply) => drop(reply.send(read_line(&mut input))),
                 Request::Everything(limit, reply) => {
-                    let bytes = file::read_to_end(&mut input, limit);
-                    reply.send(bytes.and_then(|it| String::from_utf8(it).map_err(io::Error::other)))
+                    drop(reply.send(file::read_to_end(&mut input, limit)))
                 }
-            };
+            }
         }
     });
     sender

@@ -3,23 +3,13 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use itertools::Itertools;
 use primacy_config::HostPort;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
+use super::envelope::{self, MAX_BYTES};
 use super::keys::Keys;
 use crate::Failure;
 use crate::error::refuse;
-
-const MAGIC: &str = "primacy-invitation";
-/// Format 2 adds [`Content::Bytes`]. An invitation without them has format 1, which release 0.3.0 reads.
-const FORMAT: u32 = 2;
-
-/// Maximum bytes of an invitation, and of a file in it. A usual invitation has 7 kB.
-pub(super) const MAX_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -95,40 +85,21 @@ impl Content {
 }
 
 impl Invitation {
-    pub(super) fn text(&self) -> String {
-        let json = serde_json::json!(self).to_string();
-        let lines = json
-            .as_bytes()
-            .chunks(57)
-            .map(|it| STANDARD.encode(it))
-            .join("\n");
-        let format = match self.backup_config {
-            Some(Content::Bytes(_)) => FORMAT,
+    /// Format 2 adds [`Content::Bytes`]. Release 0.3.0 reads only format 1.
+    pub(super) fn format(&self) -> u32 {
+        match self.backup_config {
+            Some(Content::Bytes(_)) => 2,
             _ => 1,
-        };
-        format!("{MAGIC} {format} {:x}\n{lines}\n", Sha256::digest(&json))
+        }
     }
 
-    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
-        // A login script may have printed a greeting before it.
-        let Some((_, rest)) = text.split_once(MAGIC) else {
+    pub(super) fn parse(input: &[u8]) -> Result<Self, Failure> {
+        let Some(content) = envelope::unwrap(input)? else {
             refuse!(
                 "the input is not an invitation. Pipe the output of `primacy invite` into this command"
             );
         };
-        let mut words = rest.split_whitespace();
-        if words.next().and_then(|it| it.parse().ok()) > Some(FORMAT) {
-            refuse!("the invitation is from a later release. Upgrade Primacy on this host");
-        }
-        let checksum = words.next().unwrap_or_default();
-        let json = STANDARD
-            .decode(words.join(""))
-            .ok()
-            .filter(|it| format!("{:x}", Sha256::digest(it)) == checksum);
-        let invitation: Option<Self> = json.and_then(|it| serde_json::from_slice(&it).ok());
-        let invitation = invitation.ok_or_else(|| {
-            Failure::refused("the invitation is damaged. Run `primacy invite` again")
-        })?;
+        let invitation: Self = serde_json::from_value(content).map_err(|_| envelope::damaged())?;
         super::requirements::name("cluster", &invitation.cluster.scope)?;
         Ok(invitation)
     }

@@ -10,7 +10,8 @@ use ipnet::IpNet;
 use itertools::Itertools;
 use tokio::time::timeout;
 
-use super::invitation::{Content, Invitation, MAX_BYTES, Role};
+use super::envelope::{self, MAX_BYTES};
+use super::invitation::{Content, Invitation, Role};
 use super::layout::Layout;
 use super::record::Record;
 use super::requirements;
@@ -70,7 +71,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .chain(others)
         .unique()
         .filter(|it| role == Role::Router || *it != address);
-    let text = Invitation {
+    let invitation = Invitation {
         cluster: own.cluster.clone(),
         role,
         major: member.major().await?.unwrap_or(own.major),
@@ -81,8 +82,8 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             _ => None,
         },
         address,
-    }
-    .text();
+    };
+    let text = envelope::wrap(invitation.format(), &serde_json::json!(invitation));
     if text.len() > MAX_BYTES {
         refuse!(
             "{} is too large for an invitation",

@@ -1,17 +1,15 @@
 //! `join`: sets this host up from an invitation, or refreshes one that has joined.
 
-use std::path::Path;
-
 use primacy_client::Target;
 use primacy_client::observe::facts::failover_report_of;
 use primacy_model::{Cluster, ConnUrl, ProblemKind, ReplicationState, slot_name};
 use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
 use tokio::time::Instant;
 
-use super::invitation::{Invitation, MAX_BYTES, Role, endpoint};
+use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::{FORMAT, Record, Stage};
-use super::{files, rekey, requirements, votes};
+use super::{envelope, files, rekey, requirements, votes};
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::STATUS_TIMEOUT;
@@ -21,24 +19,9 @@ use crate::procedures::steps::{Probe, Progress};
 use crate::sql::connection::Connection;
 use crate::sql::libpq::Login;
 
-/// Maximum bytes of the input. It may have a greeting before the invitation, and other line ends.
-const MAX_INPUT_BYTES: usize = 2 * MAX_BYTES;
-
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
-    let invitation = Invitation::parse(&match context
-        .options
-        .text("FILE")
-        .filter(|it| *it != "-")
-        .map(Path::new)
-    {
-        Some(path) => String::from_utf8_lossy(
-            &primacy_config::file::read(path, MAX_INPUT_BYTES)
-                .map_err(Failure::file("read", path))?,
-        )
-        .into(),
-        None if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
-        None => context.console.read_at_most(MAX_INPUT_BYTES).await?,
-    })?;
+    let file = context.options.text("FILE").unwrap_or("-").to_owned();
+    let invitation = Invitation::parse(&envelope::input(context, &file).await?)?;
     let (layout, progress) = (
         Layout::new(&context.options, invitation.role)?,
         Progress::of(context),
