@@ -2,16 +2,13 @@
 
 use ipnet::IpNet;
 use itertools::Itertools;
-use primacy_config::{Map, yaml};
+use primacy_config::Map;
 use primacy_model::NO_ARCHIVE;
 use serde_json::{Value, json};
 
 use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
-
-const BOOTSTRAP_HEADING: &str =
-    "\n# `primacy init` removes the rest of this file when the cluster exists.\n";
 
 pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let Invitation {
@@ -81,7 +78,7 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
 }
 
 /// Returns the key and the value of the setting that lists other hosts.
-fn contacts(
+pub(super) fn contacts(
     Invitation {
         cluster,
         role,
@@ -95,49 +92,6 @@ fn contacts(
         ("partner_addrs", cluster.store_port)
     };
     (key, contacts.iter().map(|it| endpoint(it, port)).collect())
-}
-
-pub(super) fn text(tree: &Map, bootstrap: Option<Value>) -> String {
-    let bootstrap = bootstrap.map(|it| {
-        format!(
-            "{BOOTSTRAP_HEADING}{}",
-            yaml::to_file(&json!({"bootstrap": it}))
-        )
-    });
-    format!(
-        "# You may edit this file. `primacy edit-config` changes the settings of the whole cluster.\n{}{}",
-        block(tree, ""),
-        bootstrap.unwrap_or_default()
-    )
-}
-
-/// Keeps each list on one line, so that [`with_contacts`] can replace it.
-fn block(tree: &Map, indent: &str) -> String {
-    let line = |(key, value): (&String, &Value)| match value {
-        Value::Object(below) => format!("{indent}{key}:\n{}", block(below, &format!("{indent}  "))),
-        value => format!("{indent}{key}: {value}\n"),
-    };
-    tree.iter().map(line).collect()
-}
-
-pub(super) fn without_bootstrap(text: &str) -> &str {
-    text.split_once(BOOTSTRAP_HEADING).map_or(text, |it| it.0)
-}
-
-/// Replaces the list of other hosts, and keeps the operator's edits.
-pub(super) fn with_contacts(text: &str, invitation: &Invitation) -> String {
-    let (key, value) = contacts(invitation);
-    let is_list =
-        |line: &str| line.starts_with(&format!("  {key}: [")) && line.trim_end().ends_with(']');
-    text.split_inclusive('\n')
-        .map(|it| {
-            if is_list(it) {
-                format!("  {key}: {value}\n")
-            } else {
-                it.into()
-            }
-        })
-        .collect()
 }
 
 pub(super) fn stanza(layout: &Layout, Invitation { cluster, .. }: &Invitation) -> String {

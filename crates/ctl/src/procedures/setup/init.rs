@@ -2,28 +2,22 @@
 
 use ipnet::IpNet;
 use itertools::Itertools;
-use jiff::Timestamp;
-use primacy_config::{DcsSection, Map};
-use primacy_model::{JournalKind, JournalRecord, chain};
-use primacy_net::Method;
-use primacy_raft::RaftNode;
+use primacy_config::Map;
 use serde_json::json;
 
 use super::invitation::{Blueprint, Invitation, Role};
 use super::keys::Authorities;
 use super::layout::Layout;
 use super::record::{FORMAT, Record, Stage};
-use super::{files, requirements, restored};
+use super::{files, first_member, requirements, restored};
 use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember};
 use crate::procedures::restore::wanted::Wanted;
-use crate::procedures::steps::{Probe, Progress};
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
-    let (options, progress) = (&context.options, Progress::of(context));
+    let options = &context.options;
     let (layout, clients, wanted) = (
         Layout::new(options, Role::Member)?,
         clients(options)?,
@@ -60,10 +54,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         if let Some(restore) = restore {
             restored::replay(context, &restore).await?;
         }
-        if let DcsSection::Raft(section) = DcsSection::parse(&files::tree(&layout, &record))? {
-            RaftNode::create_store(&(&section).into())
-                .map_err(|error| Failure::refused(chain(&error)))?;
-        }
+        first_member::create_store(&layout, &record)?;
     } else if restores && !restored::has_data(&layout, &record) {
         if layout.root.is_none() {
             layout.systemctl(&["stop"]).await?;
@@ -86,41 +77,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         bootstrap["dcs"] = files::cluster_settings(former, &clients, layout.account.name()).into();
         layout.write_config(&mut record, Some(bootstrap))?;
     }
-    progress.step(format!(
-        "Wrote {}, and the certificates in {}.",
-        layout.config().display(),
-        layout.tls.display()
-    ));
-    if layout.root.is_none() && !context.options.is_set("no-start") {
-        // systemd refuses to start a service that has just failed five times.
-        let _ = layout.systemctl(&["reset-failed"]).await;
-    }
-    let began = Timestamp::now();
-    if !layout.start(context, &record.invitation).await? {
+    let Some(member) = first_member::start(context, &layout, &record).await? else {
         return Ok(());
-    }
-
-    let member = LocalMember::of(context)?;
-    let own = progress
-        .wait(Some(AGENT_TIMEOUT), async || {
-            require_agent(&layout, &record, began).await?;
-            let cluster = member.read().await.unwrap_or_default();
-            let leader = cluster.leader_member().filter(|_| {
-                cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
-            });
-            let leader = leader.filter(|it| it.data.state == Some(primacy_model::State::Running));
-            Ok(Probe::from(leader.cloned().ok_or(format!(
-                "{name} does not lead yet. `journalctl -u primacy` has the log of its agent"
-            ))))
-        })
-        .await?;
-    // With that section, a host that has lost its data would create an empty cluster after `store recover`.
-    layout.edit_config(|it| files::without_bootstrap(it).into())?;
-    member
-        .remote
-        .request(&own, Method::POST, "reload", None)
-        .await
-        .map_err(Failure::refused)?;
+    };
     if restores {
         let _owner = layout.account.assume()?;
         restored::copy(&layout, &record)
@@ -133,37 +92,6 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         record.invitation.major
     ))?;
     context.print("Next, add two hosts with `primacy invite` and `primacy join`. There are no backups until `primacy backup enable`.")
-}
-
-/// Fails if the agent has worked since `began`, and has exited. Its journal has the reason.
-async fn require_agent(layout: &Layout, record: &Record, began: Timestamp) -> Result<(), Failure> {
-    let (cluster, name) = (&record.invitation.cluster, &record.name);
-    let results = || -> Result<Vec<String>, Failure> {
-        let _owner = layout.account.assume()?;
-        let path = layout
-            .data(cluster)
-            .with_file_name(format!("{}-{name}.journal", cluster.scope));
-        let text = primacy_postgres::read_lossy(path).unwrap_or_default();
-        let entries = text
-            .lines()
-            .filter_map(|it| serde_json::from_str::<JournalRecord>(it).ok());
-        let results = entries.filter(|it| it.at >= began && it.kind == JournalKind::Result);
-        Ok(results
-            .map(|it| primacy_client::escape::line(&it.text).to_string())
-            .collect())
-    };
-    if results()?.is_empty() {
-        return Ok(());
-    }
-    let api =
-        tokio::net::TcpStream::connect((record.invitation.address.as_str(), cluster.api_port));
-    match tokio::time::timeout(AGENT_TIMEOUT, api).await {
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => refuse!(
-            "the agent of {name} has exited. Its last results:\n  {}\n`journalctl -u primacy` has its log. Correct the cause, and run the command again",
-            results()?.iter().tail(3).join("\n  ")
-        ),
-        _ => Ok(()),
-    }
 }
 
 fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {

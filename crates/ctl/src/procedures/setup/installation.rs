@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use super::invitation::{Content, Invitation, Role};
-use super::keys::Keys;
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{files, requirements};
+use super::{config_text, files, requirements};
 use crate::Failure;
 use crate::context::{Context, load};
 use crate::host::{self, Account};
@@ -22,7 +21,7 @@ impl Layout {
         host::lock(&self.etc)
     }
 
-    pub(super) fn write_keys(&self, keys: &Keys) -> Result<(), Failure> {
+    pub(super) fn write_keys(&self, Invitation { keys, .. }: &Invitation) -> Result<(), Failure> {
         for (name, text) in [
             ("members.pem", &keys.members),
             ("routers.pem", &keys.routers),
@@ -79,7 +78,7 @@ impl Layout {
     pub(super) fn prepare(&self, record: &mut Record) -> Result<(), Failure> {
         record.save(self, Stage::New)?;
         let invitation = &record.invitation;
-        self.write_keys(&invitation.keys)?;
+        self.write_keys(invitation)?;
         self.account.provide(&self.state(&invitation.cluster))?;
         let data = self.data(&invitation.cluster);
         for directory in data
@@ -101,7 +100,7 @@ impl Layout {
         record.save(self, record.stage.max(Stage::Installed))?;
         self.account.write(
             &self.config(),
-            &files::text(&files::tree(self, record), bootstrap),
+            &config_text::text(&files::tree(self, record), bootstrap),
             0o600,
         )
     }

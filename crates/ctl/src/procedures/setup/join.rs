@@ -1,23 +1,21 @@
 //! `join`: sets this host up from an invitation, or refreshes one that has joined.
 
-use primacy_client::Target;
 use primacy_client::observe::facts::failover_report_of;
-use primacy_model::{Cluster, ConnUrl, ProblemKind, ReplicationState, slot_name};
-use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
+use primacy_model::{Cluster, ProblemKind, ReplicationState, slot_name};
+use primacy_net::{ClientOptions, HttpClient};
 use tokio::time::Instant;
 
 use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::{FORMAT, Record, Stage};
-use super::{envelope, files, rekey, requirements, votes};
+use super::trial::{self, Trial};
+use super::{config_text, envelope, refresh, rekey, requirements, votes};
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::STATUS_TIMEOUT;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember, size_of};
 use crate::procedures::steps::{Probe, Progress};
-use crate::sql::connection::Connection;
-use crate::sql::libpq::Login;
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let file = context.options.text("FILE").unwrap_or("-").to_owned();
@@ -28,7 +26,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     );
     let _lock = layout.lock()?;
     let mut record = match Record::read(&layout)? {
-        Some(known) => refreshed(context, &layout, known, invitation).await?,
+        Some(known) => refresh::refreshed(context, &layout, known, invitation).await?,
         None => admitted(context, &layout, invitation).await?,
     };
     if record.stage == Stage::New {
@@ -37,7 +35,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !layout.config().exists() {
         layout.write_config(&mut record, None)?;
     }
-    layout.edit_config(|it| files::with_contacts(it, &record.invitation))?;
+    layout.edit_config(|it| config_text::with_contacts(it, &record.invitation))?;
     layout.write_backup_files(&record.invitation)?;
     match record.stage {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
@@ -86,31 +84,14 @@ async fn admitted(
         init: None,
         invitation,
     };
-    let scratch =
-        tempfile::tempdir_in(&layout.etc).map_err(Failure::file("write in", &layout.etc))?;
-    let trial = Layout {
-        tls: scratch.path().into(),
-        ..layout.clone()
-    };
-    trial.write_keys(&record.invitation.keys)?;
-    let unreachable = |error: String| {
-        Failure::refused(format!(
-            "this host cannot use the cluster: {}. Check the firewall. After `primacy rekey`, an older invitation is void",
-            error.trim_end()
-        ))
-    };
-    reach_member(&trial, &record).await.map_err(unreachable)?;
-    if layout.role == Role::Router {
+    let Some(Trial {
+        remote,
+        cluster,
+        _keys,
+    }) = trial::try_cluster(context, layout, &record).await?
+    else {
         return Ok(record);
-    }
-    let remote = context.connect_by(&files::tree(&trial, &record))?;
-    let cluster = remote
-        .read(&Target {
-            scope: record.invitation.cluster.scope.clone(),
-            group: None,
-        })
-        .await
-        .map_err(|it| unreachable(it.to_string()))?;
+    };
     if layout.role == Role::Witness && cluster.members.len() < 2 {
         refuse!("a witness needs two members. Join the second member first");
     }
@@ -126,111 +107,6 @@ async fn admitted(
             );
         }
     }
-    Ok(record)
-}
-
-/// Tests the REST API and PostgreSQL of one member, with the new certificate.
-async fn reach_member(trial: &Layout, record: &Record) -> Result<(), String> {
-    let Invitation {
-        cluster,
-        contacts,
-        role,
-        ..
-    } = &record.invitation;
-    let tls = TlsClientOptions::of_files(
-        Some(trial.tls.join("members.pem")),
-        Some(trial.tls.join("host.pem")),
-        None,
-        Verify::Full,
-    );
-    let client = HttpClient::new(ClientOptions {
-        tls,
-        ..ClientOptions::default()
-    });
-    let login = Login::of_role(
-        &files::tree(trial, record),
-        if *role == Role::Router {
-            "router"
-        } else {
-            "superuser"
-        },
-        &Default::default(),
-    );
-    let reach = async |host: &String| {
-        let url = format!("https://{}/liveness", endpoint(host, cluster.api_port));
-        client
-            .get(&url, Instant::now() + STATUS_TIMEOUT)
-            .await
-            .map_err(|it| primacy_model::chain(&it))?;
-        if *role != Role::Witness {
-            Connection::open(
-                &ConnUrl {
-                    host: host.clone(),
-                    port: cluster.port,
-                    database: None,
-                },
-                &login,
-            )
-            .await
-            .map_err(|it| it.text)?;
-        }
-        Ok(())
-    };
-    let mut result = Err("the invitation names no other member".to_owned());
-    for host in contacts {
-        result = reach(host).await;
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
-}
-
-/// Returns the record of a host that has one already. It keeps its keys, unless the authorities are new.
-async fn refreshed(
-    context: &mut Context,
-    layout: &Layout,
-    mut record: Record,
-    mut invitation: Invitation,
-) -> Result<Record, Failure> {
-    let known = &record.invitation;
-    let (scope, is_same) = (
-        &known.cluster.scope,
-        known.cluster.id == invitation.cluster.id,
-    );
-    // A router follows a cluster that `init --restore` has created again.
-    if known.address != invitation.address
-        || !is_same && (layout.role != Role::Router || *scope != invitation.cluster.scope)
-    {
-        refuse!(
-            "this host belongs to {scope} at {}, and the invitation is for another cluster or address. To use the invitation, stop {}, and move away {}, {}, and {}",
-            known.address,
-            layout.unit(),
-            layout.config().display(),
-            layout.tls.display(),
-            layout.state(&known.cluster).display()
-        );
-    }
-    let mut stage = record.stage;
-    if known.keys.members == invitation.keys.members {
-        invitation.keys = known.keys.clone();
-    } else if is_same && invitation.keys.generation < known.keys.generation {
-        refuse!(
-            "the invitation has older keys than this host. Run `primacy invite` where `primacy rekey` ran"
-        );
-    } else if !context.options.is_set("rekey") {
-        refuse!(
-            "the invitation is from other authorities than this host's certificate. If that is intended, add --rekey"
-        );
-    } else if stage != Stage::New {
-        rekey::require_pause(context, layout).await?;
-        stage = if is_same { Stage::Rekeying } else { Stage::New };
-        if !is_same && layout.root.is_none() {
-            layout.systemctl(&["stop"]).await?;
-        }
-    }
-    record.invitation = invitation;
-    record.save(layout, stage)?;
     Ok(record)
 }
 

@@ -3,8 +3,10 @@
 //! Every host is set up from an [`invitation`]; `init` and `rekey` write one for their own host. The host keeps it in its [`record`],
 //! with the stage that it has reached, so an interrupted command continues with the same keys. The agents read only ordinary files.
 
+mod config_text;
 mod envelope;
 mod files;
+mod first_member;
 pub(crate) mod init;
 mod installation;
 mod invitation;
@@ -13,7 +15,9 @@ pub(crate) mod join;
 mod keys;
 mod layout;
 mod record;
+mod refresh;
 pub(crate) mod rekey;
 mod requirements;
 mod restored;
+mod trial;
 mod votes;

@@ -86,7 +86,7 @@ pub(super) async fn install(
     if layout.root.is_none() && layout.role != Role::Router {
         layout.systemctl(&["stop"]).await?;
     }
-    layout.write_keys(&record.invitation.keys)?;
+    layout.write_keys(&record.invitation)?;
     if layout.role == Role::Member {
         renew_sessions(context, &record.invitation).await?;
     }

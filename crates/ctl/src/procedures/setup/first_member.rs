@@ -1,0 +1,102 @@
+//! Creates the store of a new cluster, and starts its first member.
+
+use itertools::Itertools;
+use jiff::Timestamp;
+use primacy_config::DcsSection;
+use primacy_model::{JournalKind, JournalRecord, State, chain};
+use primacy_net::Method;
+use primacy_raft::RaftNode;
+
+use super::layout::Layout;
+use super::record::Record;
+use super::{config_text, files};
+use crate::Failure;
+use crate::context::Context;
+use crate::error::refuse;
+use crate::host::{AGENT_TIMEOUT, LocalMember};
+use crate::procedures::steps::{Probe, Progress};
+
+pub(super) fn create_store(layout: &Layout, record: &Record) -> Result<(), Failure> {
+    let _owner = layout.account.assume()?;
+    if let DcsSection::Raft(section) = DcsSection::parse(&files::tree(layout, record))? {
+        RaftNode::create_store(&(&section).into())
+            .map_err(|error| Failure::refused(chain(&error)))?;
+    }
+    Ok(())
+}
+
+/// Starts the agent, and waits until it leads. Returns `None` if the operator must start it.
+pub(super) async fn start(
+    context: &mut Context,
+    layout: &Layout,
+    record: &Record,
+) -> Result<Option<LocalMember>, Failure> {
+    let (progress, name) = (Progress::of(context), &record.name);
+    progress.step(format!(
+        "Wrote {}, and the certificates in {}.",
+        layout.config().display(),
+        layout.tls.display()
+    ));
+    if layout.root.is_none() && !context.options.is_set("no-start") {
+        // systemd refuses to start a service that has just failed five times.
+        let _ = layout.systemctl(&["reset-failed"]).await;
+    }
+    let began = Timestamp::now();
+    if !layout.start(context, &record.invitation).await? {
+        return Ok(None);
+    }
+
+    let member = LocalMember::of(context)?;
+    let own = progress
+        .wait(Some(AGENT_TIMEOUT), async || {
+            require_agent(layout, record, began).await?;
+            let cluster = member.read().await.unwrap_or_default();
+            let leader = cluster.leader_member().filter(|_| {
+                cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
+            });
+            let leader = leader.filter(|it| it.data.state == Some(State::Running));
+            Ok(Probe::from(leader.cloned().ok_or(format!(
+                "{name} does not lead yet. `journalctl -u primacy` has the log of its agent"
+            ))))
+        })
+        .await?;
+    // With that section, a host that has lost its data would create an empty cluster after `store recover`.
+    layout.edit_config(|it| config_text::without_bootstrap(it).into())?;
+    (member
+        .remote
+        .request(&own, Method::POST, "reload", None)
+        .await)
+        .map_err(Failure::refused)?;
+    Ok(Some(member))
+}
+
+/// Fails if the agent has worked since `began`, and has exited. Its journal has the reason.
+async fn require_agent(layout: &Layout, record: &Record, began: Timestamp) -> Result<(), Failure> {
+    let (cluster, name) = (&record.invitation.cluster, &record.name);
+    let results = || -> Result<Vec<String>, Failure> {
+        let _owner = layout.account.assume()?;
+        let path = layout
+            .data(cluster)
+            .with_file_name(format!("{}-{name}.journal", cluster.scope));
+        let text = primacy_postgres::read_lossy(path).unwrap_or_default();
+        let entries = text
+            .lines()
+            .filter_map(|it| serde_json::from_str::<JournalRecord>(it).ok());
+        let results = entries.filter(|it| it.at >= began && it.kind == JournalKind::Result);
+        Ok(results
+            .map(|it| primacy_client::escape::line(&it.text).to_string())
+            .collect())
+    };
+    if results()?.is_empty() {
+        return Ok(());
+    }
+    let api =
+        tokio::net::TcpStream::connect((record.invitation.address.as_str(), cluster.api_port));
+    match tokio::time::timeout(AGENT_TIMEOUT, api).await {
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => refuse!(
+            "the agent of {name} has exited. Its last results:\n  {}\n`journalctl -u primacy` has its log. Correct the cause, and run the command again",
+            results()?.iter().tail(3).join("\n  ")
+        ),
+        _ => Ok(()),
+    }
+}
