@@ -20,6 +20,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             "The IP address or name under which other hosts reach the new one",
         )
         .required(true)
+        .action(ArgAction::Append)
     };
     let valid_for = || {
         value(
@@ -76,6 +77,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 "NAME",
                 "The name of the member (default: the host's)",
             ),
+            value("site", "NAME", "The zone or data center of this host"),
             path(
                 "bin-dir",
                 "PostgreSQL's programs, if they are not those of the newest package",
@@ -117,6 +119,11 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "router-port",
                     "PORT",
                     "That of routers (default: 5000). The next one is for reading",
+                ),
+                value(
+                    "locale",
+                    "NAME",
+                    "The collation and character type of the databases (default: C.UTF-8)",
                 ),
                 valid_for(),
                 flag(

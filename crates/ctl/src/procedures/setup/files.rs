@@ -20,8 +20,18 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let [host, members, routers, all] =
         ["host.pem", "members.pem", "routers.pem", "all.pem"].map(|it| layout.tls.join(it));
     let own = |port| endpoint(address, port);
+    let bracketed = |host: &String| {
+        if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host.clone()
+        }
+    };
     let login = |name| json!({"username": name, "sslmode": "verify-full", "sslrootcert": members, "sslcert": host, "sslkey": host});
     let mut tree = json!({"scope": cluster.scope, "name": record.name, "ctl": {"cacert": members, "certfile": host}});
+    if let Some(site) = &record.site {
+        tree["site"] = json!(site);
+    }
     if *role == Role::Router {
         let listen = |port| endpoint(if layout.root.is_some() { address } else { "*" }, port);
         tree["router"] = json!({
@@ -54,7 +64,7 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             "verify_client": "optional",
         });
         tree["postgresql"] = json!({
-            "listen": own(cluster.port),
+            "listen": format!("{}:{}", listen_addresses(layout, record).iter().map(bracketed).join(","), cluster.port),
             "connect_address": own(cluster.port),
             "data_dir": layout.data(cluster),
             "pgpass": layout.state(cluster).join("pgpass"),
@@ -75,6 +85,15 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
         }
     }
     tree.as_object().cloned().unwrap_or_default()
+}
+
+pub(super) fn listen_addresses(layout: &Layout, record: &Record) -> Vec<String> {
+    let Invitation {
+        cluster, address, ..
+    } = &record.invitation;
+    // Below --directory, several members may share the host.
+    let local = (cluster.listens_locally && layout.root.is_none()).then(|| "127.0.0.1".into());
+    [address.clone()].into_iter().chain(local).collect()
 }
 
 /// Returns the key and the value of the setting that lists other hosts.
@@ -106,7 +125,7 @@ pub(super) fn stanza(layout: &Layout, Invitation { cluster, .. }: &Invitation) -
 }
 
 /// Returns the settings of a new cluster. `former` has those of a backup, or none. The rules name no host, so no join changes them.
-pub(super) fn cluster_settings(former: Map, clients: &[IpNet], user: &str) -> Map {
+pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], user: &str) -> Map {
     let mut settings = match former.is_empty() {
         false => former.into(),
         true => json!({
@@ -140,6 +159,10 @@ pub(super) fn cluster_settings(former: Map, clients: &[IpNet], user: &str) -> Ma
         clients
             .iter()
             .map(|it| format!("hostssl all all {it} scram-sha-256"))
+            .chain(
+                ["local all all", "host all all 127.0.0.1/32"]
+                    .map(|it| format!("{it} scram-sha-256")),
+            )
             .collect(),
     );
     let pg_ident = lines(
@@ -155,7 +178,8 @@ pub(super) fn cluster_settings(former: Map, clients: &[IpNet], user: &str) -> Ma
             .into(),
     );
     // The cluster of a backup may still run, so this one neither writes nor reads its archive.
-    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "postgresql": {
+    let cross_site = record.site.as_ref().map(|_| "prefer_remote");
+    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "synchronous_cross_site": cross_site, "postgresql": {
         "pg_hba": pg_hba,
         "pg_ident": pg_ident,
         "recovery_conf": null,

@@ -31,6 +31,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             options.invalid("'--to', its variants, '--backup', and '--timeline' need '--restore'.")
         );
     }
+    if restores && options.text("locale").is_some() {
+        return Err(options.invalid("With '--restore', the backup determines the locale."));
+    }
     let requested = requested(options).await?;
     let _lock = layout.lock()?;
     let mut record = match Record::read(&layout)? {
@@ -70,11 +73,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         let (mut bootstrap, former) = match restores {
             true => restored::bootstrap(&layout, &record),
             false => (
-                json!({"initdb": ["data-checksums", {"encoding": "UTF8"}]}),
+                json!({"initdb": ["data-checksums", {"encoding": "UTF8"}, {"locale": locale(options)}]}),
                 Map::new(),
             ),
         };
-        bootstrap["dcs"] = files::cluster_settings(former, &clients, layout.account.name()).into();
+        bootstrap["dcs"] =
+            files::cluster_settings(former, &record, &clients, layout.account.name()).into();
         layout.write_config(&mut record, Some(bootstrap))?;
     }
     let Some(member) = first_member::start(context, &layout, &record).await? else {
@@ -87,11 +91,18 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             .await?;
     }
     record.save(&layout, Stage::Finished)?;
+    let locale =
+        (record.invitation.cluster.locales.first()).map(|it| format!(" and the locale {it}"));
     context.print(format!(
-        "{name} leads the cluster {scope}, with PostgreSQL {}.",
-        record.invitation.major
+        "{name} leads the cluster {scope}, with PostgreSQL {}{}.",
+        record.invitation.major,
+        locale.unwrap_or_default()
     ))?;
     context.print("Next, add two hosts with `primacy invite` and `primacy join`. There are no backups until `primacy backup enable`.")
+}
+
+fn locale(options: &Options) -> &str {
+    options.text("locale").unwrap_or("C.UTF-8")
 }
 
 fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
@@ -127,7 +138,10 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         api_port: port("api-port", 8008)?,
         store_port: port("store-port", 2380)?,
         router_port: port("router-port", 5000)?,
+        locales: Vec::from_iter((!options.is_set("restore")).then(|| locale(options).into())),
+        listens_locally: true,
     };
+    requirements::locales(&cluster.locales).await?;
     if ![
         cluster.port,
         cluster.store_port,
@@ -168,6 +182,7 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         format: FORMAT,
         stage: Stage::New,
         name: requirements::member_name(options)?,
+        site: requirements::site(options)?,
         bin_dir,
         init: Some(init),
         invitation: Invitation {
@@ -189,12 +204,18 @@ fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Resul
         .cluster
         .id
         .clone_from(&known.invitation.cluster.id);
+    // An earlier release has chosen neither.
+    if !known.invitation.cluster.listens_locally {
+        requested.invitation.cluster.listens_locally = false;
+        requested.invitation.cluster.locales.clear();
+    }
     if known.stage == Stage::New && known.init.is_some() {
         known.init.clone_from(&requested.init);
     }
     let identity = |it: &Record| {
         (
             it.name.clone(),
+            it.site.clone(),
             it.init.clone(),
             it.invitation.cluster.clone(),
             it.invitation.address.clone(),

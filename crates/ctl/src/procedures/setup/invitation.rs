@@ -40,6 +40,12 @@ pub(super) struct Blueprint {
     pub(super) api_port: u16,
     pub(super) store_port: u16,
     pub(super) router_port: u16,
+    /// Every member needs them.
+    #[serde(default)]
+    pub(super) locales: Vec<String>,
+    /// Members also listen on the loopback.
+    #[serde(default)]
+    pub(super) listens_locally: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]

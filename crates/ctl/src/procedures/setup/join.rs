@@ -70,6 +70,7 @@ async fn admitted(
     requirements::unused_host(layout, &invitation)?;
     let bin_dir = match layout.role {
         Role::Member => {
+            requirements::locales(&invitation.cluster.locales).await?;
             requirements::programs(&context.options, Some(invitation.major))
                 .await?
                 .2
@@ -80,6 +81,7 @@ async fn admitted(
         format: FORMAT,
         stage: Stage::New,
         name: requirements::member_name(&context.options)?,
+        site: requirements::site(&context.options)?,
         bin_dir,
         init: None,
         invitation,
@@ -171,7 +173,7 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
                 .into())
         })
         .await?;
-    let has_votes = votes::settle(context, invitation, &cluster).await?;
+    let has_votes = votes::settle(context, record, &cluster).await?;
     if is_member {
         let local = LocalMember::of(context)?;
         progress.step("Copying the data.");

@@ -17,6 +17,7 @@ pub(super) struct Record {
     pub(super) format: u32,
     pub(super) stage: Stage,
     pub(super) name: String,
+    pub(super) site: Option<String>,
     /// `None` if the agent finds the programs itself.
     pub(super) bin_dir: Option<PathBuf>,
     /// The options of `init` that the invitation does not show. `None` after `join`.

@@ -45,13 +45,46 @@ pub(super) fn member_name(options: &Options) -> Result<String, Failure> {
 
 /// Returns `--address` in the spelling that all hosts use.
 pub(super) fn address(options: &Options) -> Result<String, Failure> {
-    let text = options.text("address").unwrap_or_default();
+    match &options.texts("address")[..] {
+        [text] => host("address", text),
+        _ => refuse!(
+            "a host has one --address. For further names in its certificate, use --client-name"
+        ),
+    }
+}
+
+pub(super) fn site(options: &Options) -> Result<Option<String>, Failure> {
+    let is_name = |it: &&str| !it.trim().is_empty() && !it.contains(char::is_control);
+    options.parsed("site", "a name", |it| {
+        Some(it).filter(is_name).map(String::from)
+    })
+}
+
+/// Fails unless this host has the locales. PostgreSQL would refuse to start, or to open a database.
+pub(super) async fn locales(names: &[String]) -> Result<(), Failure> {
+    for name in names {
+        let mut command = tokio::process::Command::new("locale");
+        command.arg("charmap").env("LC_ALL", name);
+        // Without that program, only PostgreSQL can tell.
+        if primacy_postgres::backup::run(command)
+            .await
+            .is_ok_and(|(_, errors)| !errors.is_empty())
+        {
+            refuse!(
+                "this host lacks the locale {name:?}. Install it; `locale -a` lists the present ones"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn host(option: &str, text: &str) -> Result<String, Failure> {
     match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) if !address.is_unspecified() => Ok(address.to_string()),
         Err(_) if is_word(text, "-.") && text.contains(|it: char| it.is_ascii_alphabetic()) => {
             Ok(text.to_lowercase())
         }
-        _ => refuse!("--address needs the IP address or the name of one host, without a port"),
+        _ => refuse!("--{option} needs the IP address or the name of one host, without a port"),
     }
 }
 

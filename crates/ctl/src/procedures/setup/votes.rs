@@ -1,4 +1,5 @@
 //! Gives hosts a vote in the store. The votes go from one to three: with two, the loss of either host would stop the primary.
+//! They spread over the sites, so that the store survives the loss of one.
 
 use itertools::Itertools;
 use primacy_dcs::{StoreMember, StoreMemberState};
@@ -6,7 +7,8 @@ use primacy_model::Cluster;
 use primacy_raft::MemberChange;
 use tokio::time::Instant;
 
-use super::invitation::{Invitation, endpoint};
+use super::invitation::endpoint;
+use super::record::Record;
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::{CHANGE_TIMEOUT, STATUS_TIMEOUT, embedded};
@@ -17,7 +19,7 @@ const VOTES: usize = 3;
 /// Returns whether the store has its three votes.
 pub(super) async fn settle(
     context: &Context,
-    invitation: &Invitation,
+    record: &Record,
     cluster: &Cluster,
 ) -> Result<bool, Failure> {
     let (client, remote, progress) = (
@@ -25,16 +27,12 @@ pub(super) async fn settle(
         context.connect()?,
         Progress::of(context),
     );
-    let own = endpoint(&invitation.address, invitation.cluster.store_port);
+    let address = |host: &str| endpoint(host, record.invitation.cluster.store_port);
+    let own = address(&record.invitation.address);
     let mut hosts = vec![own.clone()];
     for member in &cluster.members {
         if remote.get(member, "liveness", STATUS_TIMEOUT).await.is_ok() {
-            hosts.extend(
-                member
-                    .data
-                    .connection()
-                    .map(|it| endpoint(&it.host, invitation.cluster.store_port)),
-            );
+            hosts.extend(member.data.connection().map(|it| address(&it.host)));
         }
     }
     let voters = client
@@ -42,22 +40,28 @@ pub(super) async fn settle(
         .await
         .majority
         .members;
-    let added = additions(&voters, &hosts);
+    let replaced = surplus(&voters, &own, record.site.as_ref());
+    let mut added = additions(&voters, &hosts);
+    if replaced.is_some() && !added.contains(&own) && voters.iter().all(|it| it.address != own) {
+        added.push(own.clone());
+    }
+    let change = async |change| {
+        let result = client
+            .change_members(&change, Instant::now() + CHANGE_TIMEOUT)
+            .await;
+        result.map_err(Failure::refused)
+    };
     for address in &added {
-        client
-            .change_members(
-                &MemberChange::Add(address.clone()),
-                Instant::now() + CHANGE_TIMEOUT,
-            )
-            .await
-            .map_err(Failure::refused)?;
+        change(MemberChange::Add(address.clone())).await?;
         progress.step(format!("{address} has a vote in the store."));
     }
-    let all = voters
-        .iter()
-        .map(|it| &it.address)
-        .chain(&added)
-        .unique()
+    if let Some(address) = &replaced {
+        change(MemberChange::Remove(address.clone())).await?;
+        progress.step(format!("{address} no longer has one."));
+    }
+    let all = voters.iter().map(|it| &it.address).chain(&added).unique();
+    let all = all
+        .filter(|it| Some(*it) != replaced.as_ref())
         .collect_vec();
     if let Some(silent) = voters
         .iter()
@@ -67,6 +71,26 @@ pub(super) async fn settle(
         progress.step(format!("{0} has a vote, and does not respond. If it is lost, run `primacy store members remove {0}`, then `primacy store members add {own}`.", silent.address));
     }
     Ok(all.len() >= VOTES)
+}
+
+/// Returns the voter whose vote should move to this host: the second one of a site, if this host's site has none.
+fn surplus(voters: &[StoreMember], own: &str, site: Option<&String>) -> Option<String> {
+    let others = voters.iter().filter(|it| it.address != own).collect_vec();
+    let count = |site| {
+        others
+            .iter()
+            .filter(|it| it.site.as_ref() == Some(site))
+            .count()
+    };
+    // An operator has chosen more votes, or a voter without a site may not respond.
+    if others.len() != VOTES || count(site?) > 0 || others.iter().any(|it| it.site.is_none()) {
+        return None;
+    }
+    let mut followers = others
+        .iter()
+        .filter(|it| it.state == StoreMemberState::Follower);
+    let found = followers.rfind(|it| it.site.as_ref().is_some_and(|site| count(site) > 1));
+    found.map(|it| it.address.clone())
 }
 
 fn additions(voters: &[StoreMember], hosts: &[String]) -> Vec<String> {
@@ -92,6 +116,30 @@ fn additions(voters: &[StoreMember], hosts: &[String]) -> Vec<String> {
 mod tests {
     use super::*;
     use StoreMemberState::*;
+
+    #[test]
+    fn a_new_site_gets_the_second_vote_of_another() {
+        for (sites, own, expected) in [
+            ("aab", "c", Some("1")),
+            ("aaa", "b", Some("2")),
+            ("aab", "b", None),
+            ("abc", "d", None),
+            ("aa", "b", None),
+            ("aabbc", "d", None),
+        ] {
+            let voter = |(number, site): (usize, char)| StoreMember {
+                address: number.to_string(),
+                state: if number == 0 { Leader } else { Follower },
+                site: Some(site.into()),
+            };
+            let voters = sites.chars().enumerate().map(voter).collect_vec();
+            assert_eq!(
+                surplus(&voters, "own", Some(&own.into())).as_deref(),
+                expected,
+                "{sites}"
+            );
+        }
+    }
 
     #[test]
     fn votes_go_from_one_to_three() {
