@@ -225,13 +225,9 @@ impl Server {
             && rewind.username != settings.superuser.username
         {
             create_role(&connection, rewind, "", until.deadline).await?;
-            for function in REWIND_FUNCTIONS {
-                let sql = format!(
-                    "GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {}",
-                    identifier(name)
-                );
-                connection.query(&sql, until.deadline).await?;
-            }
+            connection
+                .query(&rewind_grants(name), until.deadline)
+                .await?;
         }
         drop(connection);
         self.create_router_role(until.deadline).await?;
@@ -255,10 +251,7 @@ impl Server {
             let connection = connection.await?;
             connection.query(QUIET, deadline).await?;
             create_role(&connection, router, "", deadline).await?;
-            for privilege in ROUTER_GRANTS {
-                let sql = format!("GRANT {privilege} TO {}", identifier(name));
-                connection.query(&sql, deadline).await?;
-            }
+            connection.query(&router_grants(name), deadline).await?;
         }
         Ok(())
     }
@@ -324,6 +317,23 @@ impl Server {
         };
         self.start(start).await.map(Some)
     }
+}
+
+/// Returns the statements that let a role be the source of `pg_rewind`.
+pub fn rewind_grants(role: &str) -> String {
+    let grant = |it| {
+        format!(
+            "GRANT EXECUTE ON FUNCTION pg_catalog.{it} TO {};",
+            identifier(role)
+        )
+    };
+    REWIND_FUNCTIONS.iter().map(grant).collect()
+}
+
+/// Returns the statements that give a role the privileges of a router.
+pub fn router_grants(role: &str) -> String {
+    let grant = |it| format!("GRANT {it} TO {};", identifier(role));
+    ROUTER_GRANTS.iter().map(grant).collect()
 }
 
 /// Creates a role, or gives an existing one its password and attributes.

@@ -78,7 +78,7 @@ mod writes;
 
 pub use archive::ArchiveGap;
 pub use arguments::RaisedParameter;
-pub use bootstrap::Initialized;
+pub use bootstrap::{Initialized, rewind_grants, router_grants};
 pub use callbacks::{Callback, CallbackRunner};
 pub use citus::{CitusNode, CitusSession};
 pub use command::{CommandError, OperationLimit, withhold};

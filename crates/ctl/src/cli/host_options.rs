@@ -22,6 +22,14 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         .required(true)
         .action(ArgAction::Append)
     };
+    let client_name = || {
+        value(
+            "client-name",
+            "HOST",
+            "A name or address under which applications reach the cluster; may be repeated",
+        )
+        .action(ArgAction::Append)
+    };
     let valid_for = || {
         value(
             "valid-for",
@@ -100,6 +108,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 )
                 .required(true)
                 .action(ArgAction::Append),
+                client_name(),
                 path(
                     "data-dir",
                     "The data on all members (default: /var/lib/postgresql/CLUSTER_NAME/data)",
@@ -137,6 +146,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         .concat(),
         "invite" => vec![
             address(),
+            client_name(),
             flag("router", "Invite a router"),
             flag("witness", "Invite a witness"),
             file(
@@ -157,7 +167,14 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             new_host(),
         ]
         .concat(),
-        "rekey" => vec![valid_for(), directory()],
+        "rekey" => vec![
+            flag(
+                "compromised",
+                "A member's keys were stolen: also replace the root that applications trust, and the link to a second site",
+            ),
+            valid_for(),
+            directory(),
+        ],
         "backup" => vec![
             choice(
                 Arg::new("ACTION").required(true),

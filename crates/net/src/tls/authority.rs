@@ -26,7 +26,7 @@ pub struct Authority {
     /// PEM.
     pub certificate: String,
     key: String,
-    end: Timestamp,
+    pub end: Timestamp,
 }
 
 impl Authority {
@@ -47,14 +47,18 @@ impl Authority {
         })
     }
 
-    /// Returns a certificate for both ends of TLS, and its key, in one PEM text. It ends with the authority.
-    pub fn issue(&self, holder: &str, hosts: &[&str]) -> Result<String, TlsError> {
+    /// Returns a certificate for both ends of TLS, and its key, in one PEM text. It ends with the authority at the latest.
+    pub fn issue(&self, holder: &str, hosts: &[&str], end: Timestamp) -> Result<String, TlsError> {
         let own = PrivatePkcs8KeyDer::from_pem_slice(self.key.as_bytes()).map_err(failed)?;
         let issuer = Issuer::new(
             of_authority(&self.name, self.end)?,
             KeyPair::try_from(&own).map_err(failed)?,
         );
-        let mut subject = parameters(&format!("{}{holder}", Self::PREFIX), hosts, self.end)?;
+        let mut subject = parameters(
+            &format!("{}{holder}", Self::PREFIX),
+            hosts,
+            end.min(self.end),
+        )?;
         subject.is_ca = IsCa::ExplicitNoCa;
         subject.use_authority_key_identifier_extension = true;
         subject.key_usages = vec![KeyUsagePurpose::DigitalSignature];

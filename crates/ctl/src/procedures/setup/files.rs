@@ -10,6 +10,8 @@ use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
 
+pub(super) const REPLICATION_MAPPING: &str = "primacy primacy-replicator replicator";
+
 pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let Invitation {
         cluster,
@@ -17,8 +19,19 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
         role,
         ..
     } = &record.invitation;
-    let [host, members, routers, all] =
-        ["host.pem", "members.pem", "routers.pem", "all.pem"].map(|it| layout.tls.join(it));
+    let [host, members, routers] =
+        ["host.pem", "members.pem", "routers.pem"].map(|it| layout.tls.join(it));
+    let has_lasting_keys = record.invitation.keys.server.is_some();
+    let [server, servers, clients, replication] = match has_lasting_keys {
+        true => [
+            "server.pem",
+            "servers.pem",
+            "clients.pem",
+            "replication.pem",
+        ],
+        false => ["host.pem", "members.pem", "all.pem", "host.pem"],
+    }
+    .map(|it| layout.tls.join(it));
     let own = |port| endpoint(address, port);
     let bracketed = |host: &String| {
         if host.contains(':') {
@@ -27,7 +40,7 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             host.clone()
         }
     };
-    let login = |name| json!({"username": name, "sslmode": "verify-full", "sslrootcert": members, "sslcert": host, "sslkey": host});
+    let login = |name, key| json!({"username": name, "sslmode": "verify-full", "sslrootcert": servers, "sslcert": key, "sslkey": key});
     let mut tree = json!({"scope": cluster.scope, "name": record.name, "ctl": {"cacert": members, "certfile": host}});
     if let Some(site) = &record.site {
         tree["site"] = json!(site);
@@ -40,10 +53,10 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             "listen": listen(cluster.router_port),
             "read_listen": listen(cluster.router_port.saturating_add(1)),
             "http_listen": listen(cluster.api_port.saturating_add(1)),
-            "certfile": host,
+            "certfile": server,
             "lost_transaction": "error",
         });
-        tree["postgresql"] = json!({"authentication": {"router": login("router")}});
+        tree["postgresql"] = json!({"authentication": {"router": login("router", &host)}});
     } else {
         tree["raft"] = json!({
             "self_addr": own(cluster.store_port),
@@ -74,12 +87,16 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             "parameters": {
                 "unix_socket_directories": layout.sockets(),
                 "ssl": "on",
-                "ssl_cert_file": host,
-                "ssl_key_file": host,
-                "ssl_ca_file": all,
+                "ssl_cert_file": server,
+                "ssl_key_file": server,
+                "ssl_ca_file": clients,
             },
-            "authentication": {"superuser": login("postgres"), "replication": login("replicator"), "router": {"username": "router"}},
+            "authentication": {"superuser": login("postgres", &host), "replication": login("replicator", &replication), "router": {"username": "router"}},
         });
+        if has_lasting_keys {
+            // Another site admits this certificate, and no superuser of this one.
+            tree["postgresql"]["authentication"]["rewind"] = login("replicator", &replication);
+        }
         if let Some(directory) = &record.bin_dir {
             tree["postgresql"]["bin_dir"] = json!(directory);
         }
@@ -170,6 +187,7 @@ pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], 
         &[
             "primacy primacy-member postgres",
             "primacy primacy-member replicator",
+            REPLICATION_MAPPING,
             "primacy primacy-router router",
             "primacy-local root postgres",
         ],

@@ -6,9 +6,9 @@ use primacy_config::Map;
 use serde_json::json;
 
 use super::invitation::{Blueprint, Invitation, Role};
-use super::keys::Authorities;
+use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
-use super::record::{FORMAT, Record, Stage};
+use super::record::{Record, Stage};
 use super::{files, first_member, requirements, restored};
 use crate::Failure;
 use crate::cli::Options;
@@ -177,24 +177,25 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         .flatten()
         .map(String::from),
     );
-    let keys = Authorities::new(options, 0)?.issue(Role::Member, &address)?;
-    Ok(Record {
-        format: FORMAT,
-        stage: Stage::New,
-        name: requirements::member_name(options)?,
-        site: requirements::site(options)?,
-        bin_dir,
-        init: Some(init),
-        invitation: Invitation {
-            cluster,
-            role: Role::Member,
-            address,
-            major,
-            contacts: Vec::new(),
-            keys,
-            backup_config: None,
-        },
-    })
+    let client_names = requirements::client_names(options, &[])?;
+    let keys = Authorities::new(options, 0, Some(Lasting::new()?))?.issue(
+        Role::Member,
+        &address,
+        &client_names,
+    )?;
+    let invitation = Invitation {
+        cluster,
+        role: Role::Member,
+        address,
+        major,
+        contacts: Vec::new(),
+        client_names,
+        keys,
+        backup_config: None,
+    };
+    let mut record = Record::new(options, bin_dir, invitation)?;
+    record.init = Some(init);
+    Ok(record)
 }
 
 /// Returns the record with which a repeated `init` continues. Until the first start, a restore may get another target.
@@ -222,7 +223,9 @@ fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Resul
         )
     };
     let cluster = &known.invitation.cluster;
-    if identity(&known) != identity(&requested) {
+    let has_names = (requested.invitation.client_names.iter())
+        .all(|it| known.invitation.client_names.contains(it));
+    if identity(&known) != identity(&requested) || !has_names {
         refuse!(
             "this host was set up as the member {} of {}, with other options. To begin again, stop its agent, and move away {}, {}, and {}",
             known.name,

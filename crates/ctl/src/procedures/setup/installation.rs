@@ -12,6 +12,7 @@ use super::{config_text, files, requirements};
 use crate::Failure;
 use crate::context::{Context, load};
 use crate::host::{self, Account};
+use crate::procedures::steps::Progress;
 
 impl Layout {
     pub(super) fn lock(&self) -> Result<fs::File, Failure> {
@@ -22,15 +23,32 @@ impl Layout {
     }
 
     pub(super) fn write_keys(&self, Invitation { keys, .. }: &Invitation) -> Result<(), Failure> {
-        for (name, text) in [
-            ("members.pem", &keys.members),
-            ("routers.pem", &keys.routers),
-            ("all.pem", &(keys.members.clone() + &keys.routers)),
-        ] {
-            Account::current()?.write(&self.tls.join(name), text, 0o644)?;
+        let (members, routers) = (keys.members.as_str(), keys.routers.as_str());
+        let mut public = vec![
+            ("members.pem", members.to_owned()),
+            ("routers.pem", routers.to_owned()),
+        ];
+        let mut private = vec![("host.pem", &keys.host)];
+        let mut all = [members, routers].concat();
+        if let Some(server) = &keys.server {
+            // During the first `rekey` of an older cluster, PostgreSQL still shows the host's certificate.
+            public.push(("servers.pem", [&server.members, members].concat()));
+            private.push(("server.pem", &server.certificate));
+            all = [&server.members, &server.routers, members, routers].concat();
         }
-        self.account
-            .write(&self.tls.join("host.pem"), &keys.host, 0o600)
+        if let Some(replication) = keys.replication() {
+            public.push((
+                "clients.pem",
+                [members, routers, &replication.root].concat(),
+            ));
+            private.push(("replication.pem", &replication.certificate));
+        }
+        public.push(("all.pem", all));
+        for (name, text) in public {
+            Account::current()?.write(&self.tls.join(name), &text, 0o644)?;
+        }
+        (private.iter())
+            .try_for_each(|(name, text)| self.account.write(&self.tls.join(name), *text, 0o600))
     }
 
     pub(super) fn write_backup_files(&self, invitation: &Invitation) -> Result<(), Failure> {
@@ -108,11 +126,42 @@ impl Layout {
     pub(super) fn edit_config(&self, edit: impl Fn(&str) -> String) -> Result<(), Failure> {
         let path = self.config();
         let text = fs::read_to_string(&path).map_err(Failure::file("read", &path))?;
-        if edit(&text) == text {
-            Ok(())
-        } else {
-            self.account.write(&path, &edit(&text), 0o600)
+        match edit(&text) {
+            edited if edited == text => Ok(()),
+            edited => self.account.write(&path, &edited, 0o600),
         }
+    }
+
+    /// Changes the settings that differ between two records of this host.
+    pub(super) fn update_config(
+        &self,
+        former: &Record,
+        wanted: &Record,
+        progress: &Progress,
+    ) -> Result<(), Failure> {
+        let [former, wanted] = [former, wanted].map(|it| files::tree(self, it));
+        self.edit_config(|text| {
+            let (text, kept) = config_text::updated(text, &former, &wanted);
+            for (key, value) in kept {
+                let path = self.config();
+                progress.step(format!(
+                    "Your value of {key} in {} stays. The usual one is now {value}.",
+                    path.display()
+                ));
+            }
+            text
+        })
+    }
+
+    /// Makes a file of release 0.3.0 name the lasting keys, if the cluster has them now.
+    pub(super) fn use_lasting_keys(
+        &self,
+        record: &Record,
+        progress: &Progress,
+    ) -> Result<(), Failure> {
+        let mut former = record.clone();
+        former.invitation.keys.server = None;
+        self.update_config(&former, record, progress)
     }
 
     /// Makes the host's configuration that of the command.

@@ -56,6 +56,9 @@ pub(super) struct Invitation {
     pub(super) major: u32,
     /// The addresses of other hosts.
     pub(super) contacts: Vec<String>,
+    /// The names under which applications reach the cluster.
+    #[serde(default)]
+    pub(super) client_names: Vec<String>,
     pub(super) keys: Keys,
     /// The content of `pgbackrest.conf`.
     pub(super) backup_config: Option<Content>,
@@ -91,9 +94,10 @@ impl Content {
 }
 
 impl Invitation {
-    /// Format 2 adds [`Content::Bytes`]. Release 0.3.0 reads only format 1.
+    /// Format 2 adds [`Content::Bytes`], and format 3 the lasting keys and the client names. Release 0.3.0 reads only format 1.
     pub(super) fn format(&self) -> u32 {
         match self.backup_config {
+            _ if self.keys.server.is_some() || !self.client_names.is_empty() => 3,
             Some(Content::Bytes(_)) => 2,
             _ => 1,
         }

@@ -71,12 +71,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .chain(others)
         .unique()
         .filter(|it| role == Role::Router || *it != address);
+    let client_names = requirements::client_names(&context.options, &own.client_names)?;
     let invitation = Invitation {
         cluster: own.cluster.clone(),
         role,
         major: member.major().await?.unwrap_or(own.major),
         contacts: contacts.collect(),
-        keys: authorities.issue(role, &address)?,
+        keys: authorities.issue(role, &address, &client_names)?,
+        client_names,
         backup_config: match role {
             Role::Member => Content::read(&layout.backup_config())?,
             _ => None,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
-use super::record::{FORMAT, Record, Stage};
+use super::record::{Record, Stage};
 use super::trial::{self, Trial};
 use super::{config_text, envelope, refresh, rekey, requirements, votes};
 use crate::Failure;
@@ -31,6 +31,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     if record.stage == Stage::New {
         layout.prepare(&mut record)?;
+        if layout.config().exists() {
+            layout.use_lasting_keys(&record, &progress)?;
+        }
     }
     if !layout.config().exists() {
         layout.write_config(&mut record, None)?;
@@ -41,7 +44,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
         Stage::Finished => {
             return context.print(
-                "This host has joined before. Its contacts and backup files are up to date.",
+                "This host has joined before. Its contacts, names, and backup files are up to date.",
             );
         }
         _ => progress.step(format!(
@@ -77,15 +80,7 @@ async fn admitted(
         }
         _ => None,
     };
-    let record = Record {
-        format: FORMAT,
-        stage: Stage::New,
-        name: requirements::member_name(&context.options)?,
-        site: requirements::site(&context.options)?,
-        bin_dir,
-        init: None,
-        invitation,
-    };
+    let record = Record::new(&context.options, bin_dir, invitation)?;
     let Some(Trial {
         remote,
         cluster,
@@ -116,7 +111,10 @@ async fn wait_for_router(
     progress: &Progress,
     layout: &Layout,
     Invitation {
-        address, cluster, ..
+        address,
+        cluster,
+        client_names,
+        ..
     }: &Invitation,
 ) -> Result<String, Failure> {
     let (client, url) = (
@@ -139,7 +137,8 @@ async fn wait_for_router(
         })
         .await?;
     Ok(format!(
-        "The router is ready. Applications connect with:\n\n    host={address} port={} sslmode=verify-full sslrootcert={}\n",
+        "The router is ready. Applications connect with:\n\n    host={} port={} sslmode=verify-full sslrootcert={}\n",
+        client_names.first().unwrap_or(address),
         cluster.router_port,
         layout.tls.join("all.pem").display()
     ))

@@ -6,11 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::invitation::Invitation;
 use super::layout::Layout;
+use super::requirements;
 use crate::Failure;
+use crate::cli::Options;
 use crate::error::refuse;
 use crate::host::Account;
 
-pub(super) const FORMAT: u32 = 1;
+/// Format 2 has an invitation of format 3.
+const FORMAT: u32 = 2;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -22,6 +25,9 @@ pub(super) struct Record {
     pub(super) bin_dir: Option<PathBuf>,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
+    /// The last `rekey` on this host has replaced the root that applications trust.
+    #[serde(default)]
+    pub(super) has_new_root: bool,
     pub(super) invitation: Invitation,
 }
 
@@ -38,13 +44,35 @@ pub(super) enum Stage {
 }
 
 impl Record {
+    /// Returns the record of a host on which nothing is installed yet.
+    pub(super) fn new(
+        options: &Options,
+        bin_dir: Option<PathBuf>,
+        invitation: Invitation,
+    ) -> Result<Self, Failure> {
+        Ok(Record {
+            format: FORMAT,
+            stage: Stage::New,
+            name: requirements::member_name(options)?,
+            site: requirements::site(options)?,
+            bin_dir,
+            init: None,
+            has_new_root: false,
+            invitation,
+        })
+    }
+
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, Failure> {
         let path = path(layout);
         if !path.exists() {
             return Ok(None);
         }
         match serde_json::from_slice(&std::fs::read(&path).map_err(Failure::file("read", &path))?) {
-            Ok(record @ Record { format: FORMAT, .. }) => Ok(Some(record)),
+            Ok(
+                record @ Record {
+                    format: 1..=FORMAT, ..
+                },
+            ) => Ok(Some(record)),
             _ => refuse!(
                 "{} is damaged, or from a later release. Upgrade Primacy, or replace this host",
                 path.display()
@@ -68,6 +96,12 @@ impl Record {
 
     pub(super) fn save(&mut self, layout: &Layout, stage: Stage) -> Result<(), Failure> {
         self.stage = stage;
+        // Release 0.3.0 can use the record for as long as the cluster needs nothing newer.
+        self.format = if self.invitation.format() < 3 {
+            1
+        } else {
+            FORMAT
+        };
         Account::current()?.write(&path(layout), &serde_json::json!(self).to_string(), 0o600)
     }
 }

@@ -3,10 +3,11 @@
 use super::invitation::{Invitation, Role};
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::rekey;
+use super::{rekey, requirements};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::procedures::steps::Progress;
 
 /// Returns the record of a host that has one already. It keeps its keys, unless the authorities are new.
 pub(super) async fn refreshed(
@@ -33,9 +34,20 @@ pub(super) async fn refreshed(
             layout.state(&known.cluster).display()
         );
     }
+    let has_same_keys = known.keys.members == invitation.keys.members;
+    let has_new_name = (invitation.client_names.iter()).any(|it| !known.client_names.contains(it));
+    let lost_name = (known.client_names.iter()).find(|it| !invitation.client_names.contains(it));
+    if let Some(name) = lost_name.filter(|_| has_new_name || !has_same_keys) {
+        refuse!(
+            "this host's certificate has the name {name}, which applications may use. Add `--client-name {name}` to `primacy invite`"
+        );
+    }
     let mut stage = record.stage;
-    if known.keys.members == invitation.keys.members {
-        invitation.keys = known.keys.clone();
+    if has_same_keys {
+        if !has_new_name {
+            invitation.keys = known.keys.clone();
+            invitation.client_names = known.client_names.clone();
+        }
     } else if is_same && invitation.keys.generation < known.keys.generation {
         refuse!(
             "the invitation has older keys than this host. Run `primacy invite` where `primacy rekey` ran"
@@ -51,7 +63,33 @@ pub(super) async fn refreshed(
             layout.systemctl(&["stop"]).await?;
         }
     }
+    let former = record.clone();
     record.invitation = invitation;
+    record.site = requirements::site(&context.options)?.or(record.site);
+    if former.stage > Stage::New && record.site != former.site {
+        let progress = Progress::of(context);
+        layout.update_config(
+            &former,
+            &Record {
+                invitation: former.invitation.clone(),
+                ..record.clone()
+            },
+            &progress,
+        )?;
+        progress.step(format!(
+            "A vote of this host in the store reports the site after the next restart of {}.",
+            layout.unit()
+        ));
+    }
+    // The record is saved last, so that the next attempt repeats an interrupted reload.
+    if former.stage > Stage::New && has_same_keys && (has_new_name || record.site != former.site) {
+        layout.write_keys(&record.invitation)?;
+        match layout.root {
+            None if stage == Stage::Finished => layout.systemctl(&["reload-or-restart"]).await?,
+            None => {}
+            Some(_) => context.print(format!("Send SIGHUP to the {} now.", layout.role.name()))?,
+        }
+    }
     record.save(layout, stage)?;
     Ok(record)
 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use primacy_model::ConnUrl;
+use primacy_model::{Cluster, ConnUrl, Member};
+use serde_json::json;
 
+use super::files::REPLICATION_MAPPING;
 use super::invitation::{Invitation, Role};
-use super::keys::Authorities;
+use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use crate::Failure;
@@ -22,35 +24,119 @@ Now run `primacy invite --address HOST | ssh HOST primacy join --rekey` from thi
 1. for the other standbys, and with --witness for witnesses;
 2. for the leader;
 3. at once, with --router for the routers. Their clients wait from step 2 until then.
-Then run `primacy resume` if the cluster is paused, and give the applications the new all.pem.
-After a theft, also change the applications' passwords and the credentials of the backup repository.";
+Then run `primacy resume` if the cluster is paused.";
+const SAME_ROOT: &str = "Applications keep their all.pem. If a member's keys were stolen, they also need the new root of `primacy rekey --compromised`.";
+const NEW_ROOT: &str = "\
+Give the applications the new all.pem.
+After a theft, also change their passwords and the credentials of the backup repository.";
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let layout = Layout::new(&context.options, Role::Member)?;
     let _lock = layout.lock()?;
     let mut record = Record::of_member(&layout)?;
-    if record.stage == Stage::Finished {
-        let authorities =
-            Authorities::new(&context.options, record.invitation.keys.generation + 1)?;
-        require_pause(context, &layout).await?;
-        // The store does not respond if the certificates have expired.
-        if let Ok(cluster) = LocalMember::of(context)?.read().await {
-            if cluster.is_led_by(&record.name) && cluster.members.len() > 1 {
-                refuse!(
-                    "run this command on a standby. Clients wait from the leader's turn until that of their router"
-                );
-            }
-            record.invitation.contacts = cluster
-                .members
-                .iter()
-                .filter_map(|it| Some(it.data.connection()?.host))
-                .collect();
-        }
-        record.invitation.keys = authorities.issue(Role::Member, &record.invitation.address)?;
-        record.save(&layout, Stage::Rekeying)?;
+    let is_compromised = context.options.is_set("compromised");
+    if record.stage == Stage::Finished || is_compromised && !record.has_new_root {
+        let cluster = require_standby(context, &layout, &mut record).await?;
+        let present = &record.invitation.keys;
+        let has_lasting_keys =
+            present.lasting().is_some() || prepare_lasting_keys(context, cluster.as_ref()).await?;
+        let kept = match &present.authorities {
+            Some(authorities) if has_lasting_keys && !is_compromised => authorities.kept(false)?,
+            _ => None,
+        };
+        record.has_new_root = kept.is_none();
+        let lasting = match kept {
+            None if has_lasting_keys => Some(Lasting::new()?),
+            kept => kept,
+        };
+        issue(context, &layout, &mut record, lasting)?;
     }
-    install(context, &layout, &mut record).await?;
-    context.print(NEXT_STEPS)
+    finish(context, &layout, &mut record).await
+}
+
+/// Returns the cluster, unless the store does not respond because the certificates have expired.
+async fn require_standby(
+    context: &mut Context,
+    layout: &Layout,
+    record: &mut Record,
+) -> Result<Option<Cluster>, Failure> {
+    require_pause(context, layout).await?;
+    let Ok(cluster) = LocalMember::of(context)?.read().await else {
+        return Ok(None);
+    };
+    if cluster.is_led_by(&record.name) && cluster.members.len() > 1 {
+        refuse!(
+            "run this command on a standby. Clients wait from the leader's turn until that of their router"
+        );
+    }
+    let hosts = cluster
+        .members
+        .iter()
+        .filter_map(|it| Some(it.data.connection()?.host));
+    record.invitation.contacts = hosts.collect();
+    Ok(Some(cluster))
+}
+
+/// Gives the replication role of a cluster of release 0.3.0 what the lasting keys need. Returns false if that is not possible now.
+async fn prepare_lasting_keys(
+    context: &Context,
+    cluster: Option<&Cluster>,
+) -> Result<bool, Failure> {
+    let is_current = |it: &Member| it.data.release.as_deref() == Some(env!("CARGO_PKG_VERSION"));
+    let cluster = cluster.filter(|it| it.members.iter().all(is_current));
+    let Some((leader, config)) =
+        cluster.and_then(|it| Some((it.leader_member()?, it.config.as_ref()?)))
+    else {
+        return Ok(false);
+    };
+    let section = config.value.get("postgresql");
+    let Some(mut mappings) = section.and_then(|it| it["pg_ident"].as_array().cloned()) else {
+        return Ok(false);
+    };
+    let member = LocalMember::of(context)?;
+    value(
+        &member.session(leader).await?,
+        &primacy_postgres::rewind_grants("replicator"),
+    )
+    .await?;
+    if mappings.iter().all(|it| it != REPLICATION_MAPPING) {
+        mappings.push(REPLICATION_MAPPING.into());
+        member
+            .patch_config(json!({"postgresql": {"pg_ident": mappings}}))
+            .await?;
+    }
+    Ok(true)
+}
+
+fn issue(
+    context: &Context,
+    layout: &Layout,
+    record: &mut Record,
+    lasting: Option<Lasting>,
+) -> Result<(), Failure> {
+    let Invitation {
+        keys,
+        address,
+        client_names,
+        ..
+    } = &mut record.invitation;
+    *keys = Authorities::new(&context.options, keys.generation + 1, lasting)?.issue(
+        Role::Member,
+        address,
+        client_names,
+    )?;
+    record.save(layout, Stage::Rekeying)
+}
+
+async fn finish(
+    context: &mut Context,
+    layout: &Layout,
+    record: &mut Record,
+) -> Result<(), Failure> {
+    install(context, layout, record).await?;
+    context.print(NEXT_STEPS)?;
+    let has_same_root = record.invitation.keys.server.is_some() && !record.has_new_root;
+    context.print(if has_same_root { SAME_ROOT } else { NEW_ROOT })
 }
 
 /// Outside a pause, the restart of the agent would stop PostgreSQL. The store may have no majority, so the agent's own copy counts.
@@ -87,6 +173,8 @@ pub(super) async fn install(
         layout.systemctl(&["stop"]).await?;
     }
     layout.write_keys(&record.invitation)?;
+    layout.use_lasting_keys(record, &Progress::of(context))?;
+    layout.load(context)?;
     if layout.role == Role::Member {
         renew_sessions(context, &record.invitation).await?;
     }
@@ -122,5 +210,5 @@ async fn renew_sessions(context: &Context, invitation: &Invitation) -> Result<()
             Ok(member.log_in(&address).await.into())
         })
         .await?;
-    value(&session, "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_ssl WHERE issuer_dn IS NOT NULL AND pid <> pg_backend_pid()").await.map(drop)
+    value(&session, "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_ssl WHERE issuer_dn LIKE '/CN=primacy-%' AND pid <> pg_backend_pid()").await.map(drop)
 }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use primacy_postgres::{Server, Settings};
 use rustix::fs::{Access, access};
 use tokio::time::Instant;
@@ -51,6 +52,14 @@ pub(super) fn address(options: &Options) -> Result<String, Failure> {
             "a host has one --address. For further names in its certificate, use --client-name"
         ),
     }
+}
+
+/// Returns the known names, and those of `--client-name`.
+pub(super) fn client_names(options: &Options, known: &[String]) -> Result<Vec<String>, Failure> {
+    let given = options.texts("client-name");
+    let given = given.iter().map(|it| host("client-name", it));
+    let names: Vec<String> = known.iter().cloned().map(Ok).chain(given).try_collect()?;
+    Ok(names.into_iter().sorted().dedup().collect())
 }
 
 pub(super) fn site(options: &Options) -> Result<Option<String>, Failure> {
