@@ -60,6 +60,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Role::Router => wait_for_router(&progress, &layout, &record.invitation).await?,
         _ => take_part(context, &record).await?,
     };
+    record.former_addresses.clear();
     record.save(&layout, Stage::Finished)?;
     context.console.write(&result)
 }
@@ -175,7 +176,9 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
     let has_votes = votes::settle(context, record, &cluster).await?;
     if is_member {
         let local = LocalMember::of(context)?;
-        progress.step("Copying the data.");
+        if record.former_addresses.is_empty() {
+            progress.step("Copying the data.");
+        }
         progress
             .wait(None, async || {
                 let Ok(cluster) = remote.read(&target).await else {

@@ -14,6 +14,7 @@ pub(crate) mod invite;
 pub(crate) mod join;
 mod keys;
 mod layout;
+mod new_address;
 mod record;
 mod refresh;
 pub(crate) mod rekey;

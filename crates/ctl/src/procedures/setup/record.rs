@@ -25,6 +25,9 @@ pub(super) struct Record {
     pub(super) bin_dir: Option<PathBuf>,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
+    /// The addresses from which this host has moved, until their vote has followed.
+    #[serde(default)]
+    pub(super) former_addresses: Vec<String>,
     /// The last `rekey` on this host has replaced the root that applications trust.
     #[serde(default)]
     pub(super) has_new_root: bool,
@@ -57,6 +60,7 @@ impl Record {
             site: requirements::site(options)?,
             bin_dir,
             init: None,
+            former_addresses: Vec::new(),
             has_new_root: false,
             invitation,
         })

@@ -3,13 +3,13 @@
 use super::invitation::{Invitation, Role};
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{rekey, requirements};
+use super::{new_address, rekey, requirements};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::procedures::steps::Progress;
 
-/// Returns the record of a host that has one already. It keeps its keys, unless the authorities are new.
+/// Returns the record of a host that has one already. It keeps its keys, unless the authorities, the names, or the address are new.
 pub(super) async fn refreshed(
     context: &mut Context,
     layout: &Layout,
@@ -22,11 +22,11 @@ pub(super) async fn refreshed(
         known.cluster.id == invitation.cluster.id,
     );
     // A router follows a cluster that `init --restore` has created again.
-    if known.address != invitation.address
-        || !is_same && (layout.role != Role::Router || *scope != invitation.cluster.scope)
+    let has_moved = known.address != invitation.address;
+    if !is_same && (has_moved || layout.role != Role::Router || *scope != invitation.cluster.scope)
     {
         refuse!(
-            "this host belongs to {scope} at {}, and the invitation is for another cluster or address. To use the invitation, stop {}, and move away {}, {}, and {}",
+            "this host belongs to {scope} at {}, and the invitation is for another cluster. To use the invitation, stop {}, and move away {}, {}, and {}",
             known.address,
             layout.unit(),
             layout.config().display(),
@@ -37,14 +37,14 @@ pub(super) async fn refreshed(
     let has_same_keys = known.keys.members == invitation.keys.members;
     let has_new_name = (invitation.client_names.iter()).any(|it| !known.client_names.contains(it));
     let lost_name = (known.client_names.iter()).find(|it| !invitation.client_names.contains(it));
-    if let Some(name) = lost_name.filter(|_| has_new_name || !has_same_keys) {
+    if let Some(name) = lost_name.filter(|_| has_new_name || !has_same_keys || has_moved) {
         refuse!(
             "this host's certificate has the name {name}, which applications may use. Add `--client-name {name}` to `primacy invite`"
         );
     }
     let mut stage = record.stage;
     if has_same_keys {
-        if !has_new_name {
+        if !has_new_name && !has_moved {
             invitation.keys = known.keys.clone();
             invitation.client_names = known.client_names.clone();
         }
@@ -56,12 +56,15 @@ pub(super) async fn refreshed(
         refuse!(
             "the invitation is from other authorities than this host's certificate. If that is intended, add --rekey"
         );
-    } else if stage != Stage::New {
+    } else if stage != Stage::New && !has_moved {
         rekey::require_pause(context, layout).await?;
         stage = if is_same { Stage::Rekeying } else { Stage::New };
         if !is_same && layout.root.is_none() {
             layout.systemctl(&["stop"]).await?;
         }
+    }
+    if has_moved && stage > Stage::New && layout.config().exists() {
+        return new_address::install(context, layout, record, invitation).await;
     }
     let former = record.clone();
     record.invitation = invitation;

@@ -191,24 +191,12 @@ pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<()
             );
         }
     }
-    let mut resolved = (address.as_str(), 0)
-        .to_socket_addrs()
-        .into_iter()
-        .flatten();
-    if layout.root.is_none() && resolved.any(|it| it.ip().is_loopback()) {
-        refuse!(
-            "{address} is a loopback address on this host, which other hosts cannot reach. Use another address, or correct /etc/hosts"
-        );
-    }
+    own_address(layout, address)?;
     for port in ports(invitation) {
-        match TcpListener::bind((address.as_str(), port)) {
-            Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                refuse!("port {port} of {address} is in use. Stop the program that has it")
-            }
-            Err(error) => refuse!(
-                "{address} is not an address of this host ({error}). `hostname -I` prints them"
-            ),
+        if TcpListener::bind((address.as_str(), port))
+            .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
+        {
+            refuse!("port {port} of {address} is in use. Stop the program that has it");
         }
     }
     // Debian's own server listens only on the loopback, but has the same socket.
@@ -218,6 +206,19 @@ pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<()
             "another PostgreSQL uses {}. Stop and disable it; on Debian, `pg_lsclusters` lists it",
             socket.display()
         );
+    }
+    Ok(())
+}
+
+pub(super) fn own_address(layout: &Layout, address: &str) -> Result<(), Failure> {
+    let mut resolved = (address, 0).to_socket_addrs().into_iter().flatten();
+    if layout.root.is_none() && resolved.any(|it| it.ip().is_loopback()) {
+        refuse!(
+            "{address} is a loopback address on this host, which other hosts cannot reach. Use another address, or correct /etc/hosts"
+        );
+    }
+    if let Err(error) = TcpListener::bind((address, 0)) {
+        refuse!("{address} is not an address of this host ({error}). `hostname -I` prints them");
     }
     Ok(())
 }

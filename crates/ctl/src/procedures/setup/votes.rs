@@ -40,7 +40,10 @@ pub(super) async fn settle(
         .await
         .majority
         .members;
-    let replaced = surplus(&voters, &own, record.site.as_ref());
+    let mut former = record.former_addresses.iter().map(|it| address(it));
+    let replaced = (former
+        .find(|it| *it != own && voters.iter().any(|voter| voter.address == *it)))
+    .or_else(|| surplus(&voters, &own, record.site.as_ref()));
     let mut added = additions(&voters, &hosts);
     if replaced.is_some() && !added.contains(&own) && voters.iter().all(|it| it.address != own) {
         added.push(own.clone());
