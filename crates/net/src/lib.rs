@@ -29,7 +29,7 @@ pub use server::{
 pub use srv::{SrvError, SrvResolver};
 pub use tls::{
     Authority, CertificateNames, CertificateSource, Certified, Ciphers, ClientCertificate,
-    ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor, Roots, TlsClient,
+    ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor, Roots, ServerRoot, TlsClient,
     TlsClientOptions, TlsError, TlsServer, TlsServerOptions, Validity, Verify,
     install_crypto_provider,
 };

@@ -94,7 +94,7 @@ pub use observe::ObserveOptions;
 pub use postmaster::{kill_leftovers, kill_now, postmaster_death};
 pub use probe::responds_to_connections;
 pub use profile::MissingFile;
-pub use recovery::{RecoveryTarget, is_recovery_guc};
+pub use recovery::{RecoveryTarget, is_recovery_guc, quote as quote_setting};
 pub use replace_file::replace as replace_file;
 pub use replica::{BackupProgress, ReplicaRequest};
 pub use rewind::{RewindOutcome, RewindSource};

@@ -140,7 +140,7 @@ fn parse_line(line: &str) -> Option<(String, String)> {
 }
 
 /// Quotes a value for a configuration file.
-pub(crate) fn quote(value: &str) -> String {
+pub fn quote(value: &str) -> String {
     let mut quoted = String::with_capacity(value.len() + 2);
     quoted.push('\'');
     for char in value.chars() {

@@ -76,7 +76,7 @@ const SUMMARIES: [Summary; 36] = [
     Summary("history", ONE, "Show the history of failovers/switchovers"),
     Summary(
         "init",
-        "[OPTIONS] --address HOST --clients NETWORK CLUSTER_NAME",
+        "[OPTIONS] --address HOST (--clients NETWORK | --adopt) CLUSTER_NAME",
         "Create a cluster with TLS and without passwords, with this host as its first member",
     ),
     Summary(

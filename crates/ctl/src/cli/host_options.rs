@@ -106,7 +106,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "NETWORK",
                     "The applications and routers, such as 10.0.0.0/24; may be repeated",
                 )
-                .required(true)
+                .required_unless_present("adopt")
                 .action(ArgAction::Append),
                 client_name(),
                 path(
@@ -135,6 +135,11 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "The collation and character type of the databases (default: C.UTF-8)",
                 ),
                 valid_for(),
+                flag("adopt", "Make the running server on this host the first member. --port or --data-dir chooses among several"),
+                file("server-ca", None, "With --adopt: the root of the server's certificate, if the command does not find it"),
+                flag("new-certificate", "With --adopt: replace the server's certificate, because no client verifies it"),
+                flag("dry-run", "With --adopt: print the plan, and change nothing"),
+                force(),
                 flag(
                     "restore",
                     "Take the data and the settings from the stanza CLUSTER_NAME of pgBackRest",

@@ -13,7 +13,7 @@ mod live;
 mod pages;
 mod reload;
 mod routes;
-mod secrets;
+pub(crate) mod secrets;
 mod summary;
 mod watched;
 

@@ -44,7 +44,7 @@ fn is_secret_name(name: &str) -> bool {
     WORDS.iter().any(|it| name.contains(it)) && !PUBLIC_ENDINGS.iter().any(|it| name.ends_with(it))
 }
 
-fn may_contain_secret(text: &str) -> bool {
+pub(crate) fn may_contain_secret(text: &str) -> bool {
     let text = text.to_lowercase().replace(" =", "=");
     let words: Vec<&str> = text.split_whitespace().collect();
     let has_login = |word: &str| {

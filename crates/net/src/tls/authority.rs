@@ -99,7 +99,7 @@ fn parameters(name: &str, hosts: &[&str], end: Timestamp) -> Result<CertificateP
     Ok(parameters)
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
+pub(super) fn pem(label: &str, der: &[u8]) -> String {
     let lines: String = der
         .chunks(48)
         .map(|it| STANDARD.encode(it) + "\n")

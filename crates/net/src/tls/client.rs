@@ -225,11 +225,11 @@ pub(crate) fn refused_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
 
 /// Checks that the server has the key of its certificate, and as much of the certificate as is wanted.
 #[derive(Debug)]
-struct ServerChecks {
+pub(super) struct ServerChecks {
     /// `None` accepts any certificate.
-    chain: Option<(Arc<WebPkiServerVerifier>, Trusted)>,
-    with_name: bool,
-    algorithms: WebPkiSupportedAlgorithms,
+    pub(super) chain: Option<(Arc<WebPkiServerVerifier>, Trusted)>,
+    pub(super) with_name: bool,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerChecks {

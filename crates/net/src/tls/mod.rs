@@ -8,6 +8,7 @@ mod expiry;
 mod names;
 mod pem;
 mod relay;
+mod root;
 mod server;
 mod verify;
 
@@ -25,6 +26,7 @@ pub use expiry::{CertificateSource, Validity};
 pub use names::CertificateNames;
 pub use pem::Passphrase;
 pub use relay::{Encrypted, RelayAcceptor};
+pub use root::ServerRoot;
 pub use server::{Certified, ClientVerification, TlsServer, TlsServerOptions};
 
 /// Installs the process-wide crypto provider, for libraries that set up TLS themselves. Call it at the start of `main`; further calls have

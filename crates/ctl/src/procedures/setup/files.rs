@@ -10,8 +10,6 @@ use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
 
-pub(super) const REPLICATION_MAPPING: &str = "primacy primacy-replicator replicator";
-
 pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let Invitation {
         cluster,
@@ -40,7 +38,22 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             host.clone()
         }
     };
-    let login = |name, key| json!({"username": name, "sslmode": "verify-full", "sslrootcert": servers, "sslcert": key, "sslkey": key});
+    let [superuser, replicator, router] = cluster.roles();
+    // Until its restart, an adopted server admits only the roles that it had.
+    let superuser = if record
+        .adopted
+        .as_ref()
+        .is_some_and(|it| it.before.is_some())
+    {
+        "postgres"
+    } else {
+        superuser
+    };
+    let sslmode = match cluster.adoption.as_ref().is_some_and(|it| it.lacks_address) {
+        true => "verify-ca",
+        false => "verify-full",
+    };
+    let login = |name, key| json!({"username": name, "sslmode": sslmode, "sslrootcert": servers, "sslcert": key, "sslkey": key});
     let mut tree = json!({"scope": cluster.scope, "name": record.name, "ctl": {"cacert": members, "certfile": host}});
     if let Some(site) = &record.site {
         tree["site"] = json!(site);
@@ -56,7 +69,7 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             "certfile": server,
             "lost_transaction": "error",
         });
-        tree["postgresql"] = json!({"authentication": {"router": login("router", &host)}});
+        tree["postgresql"] = json!({"authentication": {"router": login(router, &host)}});
     } else {
         tree["raft"] = json!({
             "self_addr": own(cluster.store_port),
@@ -91,11 +104,14 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
                 "ssl_key_file": server,
                 "ssl_ca_file": clients,
             },
-            "authentication": {"superuser": login("postgres", &host), "replication": login("replicator", &replication), "router": {"username": "router"}},
+            "authentication": {"superuser": login(superuser, &host), "replication": login(replicator, &replication), "router": {"username": router}},
         });
         if has_lasting_keys {
             // Another site admits this certificate, and no superuser of this one.
-            tree["postgresql"]["authentication"]["rewind"] = login("replicator", &replication);
+            tree["postgresql"]["authentication"]["rewind"] = login(replicator, &replication);
+        }
+        for (name, value) in record.adopted.iter().flat_map(|it| &it.parameters) {
+            tree["postgresql"]["parameters"][name] = json!(value);
         }
         if let Some(directory) = &record.bin_dir {
             tree["postgresql"]["bin_dir"] = json!(directory);
@@ -110,7 +126,21 @@ pub(super) fn listen_addresses(layout: &Layout, record: &Record) -> Vec<String> 
     } = &record.invitation;
     // Below --directory, several members may share the host.
     let local = (cluster.listens_locally && layout.root.is_none()).then(|| "127.0.0.1".into());
-    [address.clone()].into_iter().chain(local).collect()
+    let others = record
+        .adopted
+        .as_ref()
+        .map_or(Vec::from_iter(local), |it| it.listen.clone());
+    let wildcard = if address.contains(':') {
+        "::"
+    } else {
+        "0.0.0.0"
+    };
+    let is_covered = others.iter().any(|it| it == "*" || it == wildcard);
+    (!is_covered)
+        .then(|| address.clone())
+        .into_iter()
+        .chain(others)
+        .collect()
 }
 
 /// Returns the key and the value of the setting that lists other hosts.
@@ -141,70 +171,90 @@ pub(super) fn stanza(layout: &Layout, Invitation { cluster, .. }: &Invitation) -
     )
 }
 
-/// Returns the settings of a new cluster. `former` has those of a backup, or none. The rules name no host, so no join changes them.
+/// Returns the settings with which a new cluster begins.
+pub(super) fn initial_settings() -> Value {
+    json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 3, "synchronous_mode": true, "postgresql": {"use_pg_rewind": true}})
+}
+
+/// Returns the settings of a new cluster. `former` has those of a backup or of another site, or none.
 pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], user: &str) -> Map {
-    let mut settings = match former.is_empty() {
-        false => former.into(),
-        true => json!({
-            "ttl": 10, "loop_wait": 2, "retry_timeout": 3, "synchronous_mode": true,
-            "postgresql": {"use_pg_rewind": true, "parameters": {"password_encryption": "scram-sha-256", "archive_timeout": "1min"}},
-        }),
-    };
-    let lines = |key: &str, first: &[&str], last: Vec<String>| {
-        let kept = settings["postgresql"][key]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str);
-        first
-            .iter()
-            .copied()
-            .chain(kept)
-            .map(String::from)
-            .chain(last)
-            .unique()
-            .collect_vec()
-    };
-    let pg_hba = lines(
-        "pg_hba",
-        &[
-            "local all postgres peer map=primacy-local",
-            "local replication replicator peer map=primacy-local",
-            "hostssl all postgres,replicator,router all cert map=primacy",
-            "hostssl replication replicator all cert map=primacy",
-        ],
-        clients
-            .iter()
-            .map(|it| format!("hostssl all all {it} scram-sha-256"))
-            .chain(
-                ["local all all", "host all all 127.0.0.1/32"]
-                    .map(|it| format!("{it} scram-sha-256")),
-            )
-            .collect(),
-    );
-    let pg_ident = lines(
-        "pg_ident",
-        &[
-            "primacy primacy-member postgres",
-            "primacy primacy-member replicator",
-            REPLICATION_MAPPING,
-            "primacy primacy-router router",
-            "primacy-local root postgres",
-        ],
-        ["postgres", "replicator"]
-            .map(|it| format!("primacy-local \"{user}\" {it}"))
-            .into(),
-    );
+    let mut settings = former.into();
+    if settings == json!({}) {
+        settings = initial_settings();
+        settings["postgresql"]["parameters"] =
+            json!({"password_encryption": "scram-sha-256", "archive_timeout": "1min"});
+    }
+    let mut rules = client_rules(clients, "scram-sha-256");
+    if record.invitation.cluster.adoption.is_none() {
+        rules.extend(
+            ["local all all", "host all all 127.0.0.1/32"].map(|it| format!("{it} scram-sha-256")),
+        );
+    }
     // The cluster of a backup may still run, so this one neither writes nor reads its archive.
-    let cross_site = record.site.as_ref().map(|_| "prefer_remote");
-    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "synchronous_cross_site": cross_site, "postgresql": {
-        "pg_hba": pg_hba,
-        "pg_ident": pg_ident,
+    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "postgresql": {
         "recovery_conf": null,
         "parameters": {"archive_mode": "on", "archive_command": NO_ARCHIVE},
     }});
-    let [mut settings, patch] =
-        [settings.take(), patch].map(|it| it.as_object().cloned().unwrap_or_default());
-    primacy_config::scalar::patch(&mut settings, &patch);
+    let mut settings = with_access(settings, record, rules, user);
+    primacy_config::scalar::patch(
+        &mut settings,
+        &patch.as_object().cloned().unwrap_or_default(),
+    );
     settings
+}
+
+pub(super) fn client_rules(clients: &[IpNet], method: &str) -> Vec<String> {
+    clients
+        .iter()
+        .map(|it| format!("hostssl all all {it} {method}"))
+        .collect()
+}
+
+/// Puts the rules of the cluster's own roles before the present ones, and `last` after them. They name no host, so no join changes them.
+pub(super) fn with_access(
+    mut settings: Value,
+    record: &Record,
+    last: Vec<String>,
+    user: &str,
+) -> Map {
+    let [superuser, replicator, router] = record.invitation.cluster.roles();
+    let rules = vec![
+        format!("local all {superuser} peer map=primacy-local"),
+        format!("local replication {replicator} peer map=primacy-local"),
+        format!("hostssl all {superuser},{replicator},{router} all cert map=primacy"),
+        format!("hostssl replication {replicator} all cert map=primacy"),
+    ];
+    let mappings = vec![
+        format!("primacy primacy-member {superuser}"),
+        format!("primacy primacy-member {replicator}"),
+        replication_mapping(replicator),
+        format!("primacy primacy-router {router}"),
+        format!("primacy-local root {superuser}"),
+    ];
+    let local = [superuser, replicator].map(|it| format!("primacy-local \"{user}\" {it}"));
+    for (key, first, last) in [
+        ("pg_hba", rules, last),
+        ("pg_ident", mappings, local.into()),
+    ] {
+        let list = &mut settings["postgresql"][key];
+        let kept = list
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(String::from);
+        *list = first.into_iter().chain(kept).chain(last).unique().collect();
+    }
+    let mut settings = settings.as_object().cloned().unwrap_or_default();
+    if record.site.is_some() {
+        settings.insert("synchronous_cross_site".into(), "prefer_remote".into());
+    } else {
+        settings.shift_remove("synchronous_cross_site");
+    }
+    settings
+}
+
+/// Returns the line of `pg_ident.conf` for the lasting certificate of replication.
+pub(super) fn replication_mapping(role: &str) -> String {
+    format!("primacy primacy-replicator {role}")
 }

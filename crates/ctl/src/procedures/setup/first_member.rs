@@ -7,14 +7,55 @@ use primacy_model::{JournalKind, JournalRecord, State, chain};
 use primacy_net::Method;
 use primacy_raft::RaftNode;
 
+use super::invitation::{Blueprint, Invitation, Role};
+use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
 use super::record::Record;
 use super::{config_text, files};
 use crate::Failure;
+use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember};
 use crate::procedures::steps::{Probe, Progress};
+
+/// Returns the invitation that the first member writes for itself, with new authorities.
+pub(super) fn invitation(
+    options: &Options,
+    cluster: Blueprint,
+    address: String,
+    major: u32,
+    client_names: Vec<String>,
+    lasting: Lasting,
+) -> Result<Invitation, Failure> {
+    Ok(Invitation {
+        keys: Authorities::new(options, 0, Some(lasting))?.issue(
+            Role::Member,
+            &address,
+            &client_names,
+        )?,
+        cluster,
+        role: Role::Member,
+        address,
+        major,
+        contacts: Vec::new(),
+        client_names,
+        backup_config: None,
+    })
+}
+
+/// Returns the refusal of a command that differs from the one which has set this host up.
+pub(super) fn other_options(layout: &Layout, known: &Record) -> Failure {
+    let cluster = &known.invitation.cluster;
+    Failure::refused(format!(
+        "this host was set up as the member {} of {}, with other options. To begin again, stop its agent, and move away {}, {}, and {}",
+        known.name,
+        cluster.scope,
+        layout.config().display(),
+        layout.tls.display(),
+        layout.state(cluster).display()
+    ))
+}
 
 pub(super) fn create_store(layout: &Layout, record: &Record) -> Result<(), Failure> {
     let _owner = layout.account.assume()?;

@@ -5,11 +5,11 @@ use itertools::Itertools;
 use primacy_config::Map;
 use serde_json::json;
 
-use super::invitation::{Blueprint, Invitation, Role};
-use super::keys::{Authorities, Lasting};
+use super::invitation::{Blueprint, DEDICATED_ROLES, Inheritance, Role};
+use super::keys::Lasting;
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{files, first_member, requirements, restored};
+use super::{adoption, files, first_member, requirements, restored};
 use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
@@ -34,11 +34,26 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     if restores && options.text("locale").is_some() {
         return Err(options.invalid("With '--restore', the backup determines the locale."));
     }
+    if options.is_set("adopt") {
+        if restores || options.text("locale").is_some() {
+            return Err(options.invalid("'--adopt' cannot be used with '--restore' or '--locale'."));
+        }
+        return adoption::run(context, &layout, &clients).await;
+    }
+    if options.text("server-ca").is_some()
+        || ["new-certificate", "dry-run"]
+            .iter()
+            .any(|it| options.is_set(it))
+    {
+        return Err(
+            options.invalid("'--server-ca', '--new-certificate', and '--dry-run' need '--adopt'.")
+        );
+    }
     let requested = requested(options).await?;
     let _lock = layout.lock()?;
     let mut record = match Record::read(&layout)? {
         Some(known) => continued(known, requested, &layout)?,
-        None => requirements::unused_host(&layout, &requested.invitation).map(|()| requested)?,
+        None => requirements::unused_host(&layout, &requested).map(|()| requested)?,
     };
     let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
     if record.stage > Stage::Installed {
@@ -77,6 +92,16 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
                 Map::new(),
             ),
         };
+        // The clients of an adopted server may log in with the usual roles.
+        let rules = former
+            .get("postgresql")
+            .and_then(|it| it["pg_hba"].as_array());
+        if rules.into_iter().flatten().any(|it| {
+            it.as_str()
+                .is_some_and(|it| it.contains(&DEDICATED_ROLES.join(",")))
+        }) {
+            record.invitation.cluster.adoption = Some(Inheritance::default());
+        }
         bootstrap["dcs"] =
             files::cluster_settings(former, &record, &clients, layout.account.name()).into();
         layout.write_config(&mut record, Some(bootstrap))?;
@@ -105,7 +130,7 @@ fn locale(options: &Options) -> &str {
     options.text("locale").unwrap_or("C.UTF-8")
 }
 
-fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
+pub(super) fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
     let parse = |text: &str| match text
         .parse::<IpNet>()
         .or_else(|_| text.parse::<std::net::IpAddr>().map(IpNet::from))
@@ -122,8 +147,8 @@ fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
         .collect()
 }
 
-/// Returns the record of a new cluster with these options.
-async fn requested(options: &Options) -> Result<Record, Failure> {
+/// Returns the cluster that the options describe. `own_port` is that of an adopted server.
+pub(super) fn blueprint(options: &Options, own_port: Option<u16>) -> Result<Blueprint, Failure> {
     let port = |name, usual| {
         let given = options.parsed(name, "a port from 1024 to 65534", |it| {
             it.parse().ok().filter(|it| (1024..u16::MAX).contains(it))
@@ -134,14 +159,14 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         scope: requirements::name("cluster", options.cluster().unwrap_or_default())?,
         id: format!("{:032x}", rand::random::<u128>()),
         data_dir: requirements::path(options, "data-dir")?,
-        port: port("port", 5432)?,
+        port: own_port.map_or_else(|| port("port", 5432), Ok)?,
         api_port: port("api-port", 8008)?,
         store_port: port("store-port", 2380)?,
         router_port: port("router-port", 5000)?,
         locales: Vec::from_iter((!options.is_set("restore")).then(|| locale(options).into())),
         listens_locally: true,
+        adoption: None,
     };
-    requirements::locales(&cluster.locales).await?;
     if ![
         cluster.port,
         cluster.store_port,
@@ -157,10 +182,14 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
             "the ports must differ. Routers also use the ones after --api-port and --router-port"
         );
     }
-    let (address, (_, major, bin_dir)) = (
-        requirements::address(options)?,
-        requirements::programs(options, None).await?,
-    );
+    Ok(cluster)
+}
+
+/// Returns the record of a new cluster with these options.
+async fn requested(options: &Options) -> Result<Record, Failure> {
+    let (cluster, address) = (blueprint(options, None)?, requirements::address(options)?);
+    requirements::locales(&cluster.locales).await?;
+    let (_, major, bin_dir) = requirements::programs(options, None).await?;
     let mut init = options.texts("clients");
     init.extend(
         [
@@ -177,22 +206,9 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         .flatten()
         .map(String::from),
     );
-    let client_names = requirements::client_names(options, &[])?;
-    let keys = Authorities::new(options, 0, Some(Lasting::new()?))?.issue(
-        Role::Member,
-        &address,
-        &client_names,
-    )?;
-    let invitation = Invitation {
-        cluster,
-        role: Role::Member,
-        address,
-        major,
-        contacts: Vec::new(),
-        client_names,
-        keys,
-        backup_config: None,
-    };
+    let names = requirements::client_names(options, &[])?;
+    let invitation =
+        first_member::invitation(options, cluster, address, major, names, Lasting::new()?)?;
     let mut record = Record::new(options, bin_dir, invitation)?;
     record.init = Some(init);
     Ok(record)
@@ -205,6 +221,12 @@ fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Resul
         .cluster
         .id
         .clone_from(&known.invitation.cluster.id);
+    // A backup has decided that.
+    requested
+        .invitation
+        .cluster
+        .adoption
+        .clone_from(&known.invitation.cluster.adoption);
     // An earlier release has chosen neither.
     if !known.invitation.cluster.listens_locally {
         requested.invitation.cluster.listens_locally = false;
@@ -222,18 +244,10 @@ fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Resul
             it.invitation.address.clone(),
         )
     };
-    let cluster = &known.invitation.cluster;
     let has_names = (requested.invitation.client_names.iter())
         .all(|it| known.invitation.client_names.contains(it));
     if identity(&known) != identity(&requested) || !has_names {
-        refuse!(
-            "this host was set up as the member {} of {}, with other options. To begin again, stop its agent, and move away {}, {}, and {}",
-            known.name,
-            cluster.scope,
-            layout.config().display(),
-            layout.tls.display(),
-            layout.state(cluster).display()
-        );
+        return Err(first_member::other_options(layout, &known));
     }
     Ok(known)
 }

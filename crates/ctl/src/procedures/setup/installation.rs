@@ -22,7 +22,11 @@ impl Layout {
         host::lock(&self.etc)
     }
 
-    pub(super) fn write_keys(&self, Invitation { keys, .. }: &Invitation) -> Result<(), Failure> {
+    pub(super) fn write_keys(
+        &self,
+        Invitation { keys, cluster, .. }: &Invitation,
+    ) -> Result<(), Failure> {
+        let inherited = cluster.adoption.clone().unwrap_or_default();
         let (members, routers) = (keys.members.as_str(), keys.routers.as_str());
         let mut public = vec![
             ("members.pem", members.to_owned()),
@@ -32,18 +36,21 @@ impl Layout {
         let mut all = [members, routers].concat();
         if let Some(server) = &keys.server {
             // During the first `rekey` of an older cluster, PostgreSQL still shows the host's certificate.
-            public.push(("servers.pem", [&server.members, members].concat()));
+            public.push((
+                "servers.pem",
+                [&server.members, members, &inherited.server_root].concat(),
+            ));
             private.push(("server.pem", &server.certificate));
             all = [&server.members, &server.routers, members, routers].concat();
         }
         if let Some(replication) = keys.replication() {
             public.push((
                 "clients.pem",
-                [members, routers, &replication.root].concat(),
+                [members, routers, &replication.root, &inherited.client_roots].concat(),
             ));
             private.push(("replication.pem", &replication.certificate));
         }
-        public.push(("all.pem", all));
+        public.push(("all.pem", all + &inherited.server_root));
         for (name, text) in public {
             Account::current()?.write(&self.tls.join(name), &text, 0o644)?;
         }
@@ -55,10 +62,8 @@ impl Layout {
         if self.role != Role::Member {
             return Ok(());
         }
-        let stanza = self
-            .pgbackrest()
-            .join(format!("conf.d/{}.conf", invitation.cluster.scope));
-        if !stanza.exists() {
+        let stanza = (self.pgbackrest()).join(format!("conf.d/{}.conf", invitation.cluster.scope));
+        if !stanza.exists() && !self.defines_stanza(invitation) {
             self.account
                 .write(&stanza, &files::stanza(self, invitation), 0o644)?;
         }
@@ -77,6 +82,23 @@ impl Layout {
             }
         }
         self.account.write(&path, wanted, 0o600)
+    }
+
+    /// Returns whether the operator's files have the section already. pgBackRest refuses an option that is set twice.
+    fn defines_stanza(&self, invitation: &Invitation) -> bool {
+        let read = |path: &PathBuf| Content::read(path).ok().flatten();
+        let main = invitation
+            .backup_config
+            .clone()
+            .or_else(|| read(&self.backup_config()));
+        let others = self.other_backup_files(invitation);
+        let heading = format!("[{}]", invitation.cluster.scope);
+        main.into_iter()
+            .chain(others.iter().filter_map(read))
+            .any(|content| {
+                (content.bytes().split(|it| *it == b'\n'))
+                    .any(|it| it.trim_ascii() == heading.as_bytes())
+            })
     }
 
     /// Returns the files in pgBackRest's `conf.d` that `join` would not write. They may have secrets, or belong to other clusters.

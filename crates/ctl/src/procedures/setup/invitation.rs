@@ -11,6 +11,8 @@ use super::keys::Keys;
 use crate::Failure;
 use crate::error::refuse;
 
+pub(super) const DEDICATED_ROLES: [&str; 3] = ["primacy", "primacy_replicator", "primacy_router"];
+
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Role {
@@ -46,6 +48,30 @@ pub(super) struct Blueprint {
     /// Members also listen on the loopback.
     #[serde(default)]
     pub(super) listens_locally: bool,
+    /// Set if the first member had clients before.
+    pub(super) adoption: Option<Inheritance>,
+}
+
+/// What all hosts need to know about an adopted server.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Inheritance {
+    /// The root of the certificate that the server has kept.
+    pub(super) server_root: String,
+    /// That certificate does not name the server's address.
+    pub(super) lacks_address: bool,
+    /// The authorities of the certificates with which clients log in.
+    pub(super) client_roots: String,
+}
+
+impl Blueprint {
+    /// Returns the superuser, the replication role, and the role of routers. Over TLS, they can log in only with a certificate. So
+    /// they must not be roles that existing clients use.
+    pub(super) fn roles(&self) -> [&'static str; 3] {
+        match self.adoption {
+            Some(_) => DEDICATED_ROLES,
+            None => ["postgres", "replicator", "router"],
+        }
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]

@@ -71,7 +71,6 @@ async fn admitted(
     layout: &Layout,
     invitation: Invitation,
 ) -> Result<Record, Failure> {
-    requirements::unused_host(layout, &invitation)?;
     let bin_dir = match layout.role {
         Role::Member => {
             requirements::locales(&invitation.cluster.locales).await?;
@@ -82,6 +81,7 @@ async fn admitted(
         _ => None,
     };
     let record = Record::new(&context.options, bin_dir, invitation)?;
+    requirements::unused_host(layout, &record)?;
     let Some(Trial {
         remote,
         cluster,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::adoption::Adopted;
 use super::invitation::Invitation;
 use super::layout::Layout;
 use super::requirements;
@@ -25,6 +26,8 @@ pub(super) struct Record {
     pub(super) bin_dir: Option<PathBuf>,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
+    /// Set on the host of `init --adopt`.
+    pub(super) adopted: Option<Adopted>,
     /// The addresses from which this host has moved, until their vote has followed.
     #[serde(default)]
     pub(super) former_addresses: Vec<String>,
@@ -60,6 +63,7 @@ impl Record {
             site: requirements::site(options)?,
             bin_dir,
             init: None,
+            adopted: None,
             former_addresses: Vec::new(),
             has_new_root: false,
             invitation,

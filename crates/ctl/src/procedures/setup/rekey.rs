@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
 
-use super::files::REPLICATION_MAPPING;
+use super::files::replication_mapping;
 use super::invitation::{Invitation, Role};
 use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
@@ -99,8 +99,9 @@ async fn prepare_lasting_keys(
         &primacy_postgres::rewind_grants("replicator"),
     )
     .await?;
-    if mappings.iter().all(|it| it != REPLICATION_MAPPING) {
-        mappings.push(REPLICATION_MAPPING.into());
+    let mapping = replication_mapping("replicator").into();
+    if !mappings.contains(&mapping) {
+        mappings.push(mapping);
         member
             .patch_config(json!({"postgresql": {"pg_ident": mappings}}))
             .await?;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::invitation::{Invitation, Role};
 use super::layout::Layout;
+use super::record::Record;
 use crate::Failure;
 use crate::cli::Options;
 use crate::error::refuse;
@@ -153,8 +154,15 @@ pub(super) async fn programs(
     Ok((settings, major, bin_dir))
 }
 
-/// Fails unless the role can run here without touching anything that exists.
-pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<(), Failure> {
+/// Fails unless the role can run here without touching anything that exists, except for an adopted server.
+pub(super) fn unused_host(
+    layout: &Layout,
+    Record {
+        invitation,
+        adopted,
+        ..
+    }: &Record,
+) -> Result<(), Failure> {
     let Invitation {
         cluster,
         address,
@@ -168,7 +176,8 @@ pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<()
         );
     }
     let data = (*role == Role::Member).then(|| layout.data(cluster));
-    if let Some(used) = data.iter().chain([&layout.store(cluster)]).find(|it| {
+    let new_data = data.clone().filter(|_| adopted.is_none());
+    if let Some(used) = new_data.iter().chain([&layout.store(cluster)]).find(|it| {
         it.read_dir()
             .map_or(it.exists(), |mut it| it.next().is_some())
     }) {
@@ -192,7 +201,10 @@ pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<()
         }
     }
     own_address(layout, address)?;
-    for port in ports(invitation) {
+    for port in ports(invitation)
+        .into_iter()
+        .filter(|it| adopted.is_none() || *it != cluster.port)
+    {
         if TcpListener::bind((address.as_str(), port))
             .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
         {
@@ -201,7 +213,7 @@ pub(super) fn unused_host(layout: &Layout, invitation: &Invitation) -> Result<()
     }
     // Debian's own server listens only on the loopback, but has the same socket.
     let socket = layout.sockets().join(format!(".s.PGSQL.{}", cluster.port));
-    if data.is_some() && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
+    if new_data.is_some() && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
         refuse!(
             "another PostgreSQL uses {}. Stop and disable it; on Debian, `pg_lsclusters` lists it",
             socket.display()

@@ -1,0 +1,66 @@
+//! Decides how the other hosts verify the certificate of an adopted server, and which clients' certificates they accept.
+
+use std::path::Path;
+
+use primacy_net::ServerRoot;
+use primacy_postgres::read_lossy;
+
+use super::survey::Survey;
+use crate::Failure;
+use crate::cli::Options;
+use crate::error::refuse;
+use crate::procedures::setup::invitation::Inheritance;
+
+/// The roots of Debian, and of Red Hat.
+const SYSTEM_ROOTS: [&str; 2] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+];
+/// The first version whose libpq finds an IP address in a certificate.
+const VERIFIES_ADDRESSES: u32 = 15;
+
+pub(super) fn inheritance(
+    options: &Options,
+    survey: &Survey,
+    address: &str,
+) -> Result<Inheritance, Failure> {
+    let mut inherited = Inheritance::default();
+    if survey.get("ssl") != "on" {
+        return Ok(inherited);
+    }
+    let clients = survey.file("ssl_ca_file");
+    if let Some(path) = &clients {
+        let text = read_lossy(path).map_err(Failure::file("read", path))?;
+        // The file may also have the server's key.
+        let blocks = text
+            .split("-----BEGIN ")
+            .filter(|it| it.starts_with("CERTIFICATE-----"));
+        inherited.client_roots = blocks
+            .map(|it| format!("-----BEGIN {}\n", it.trim_end()))
+            .collect();
+    }
+    let Some(own) = survey
+        .file("ssl_cert_file")
+        .filter(|_| !options.is_set("new-certificate"))
+    else {
+        return Ok(inherited);
+    };
+    let given = options.text("server-ca").map(Path::new);
+    let candidates = given
+        .into_iter()
+        .chain([own.as_path()])
+        .chain(clients.as_deref())
+        .chain(SYSTEM_ROOTS.map(Path::new));
+    let Some(root) = ServerRoot::find(&own, &Vec::from_iter(candidates), address)? else {
+        refuse!(
+            "other members could not verify {}: it has expired, or its root was not found. Name the file with that root by --server-ca. \
+             If no client verifies the certificate, add --new-certificate",
+            own.display()
+        );
+    };
+    let is_verifiable =
+        survey.major >= VERIFIES_ADDRESSES || address.parse::<std::net::IpAddr>().is_err();
+    inherited.lacks_address = !(root.has_host && is_verifiable);
+    inherited.server_root = root.pem;
+    Ok(inherited)
+}
