@@ -81,7 +81,7 @@ const SUMMARIES: [Summary; 36] = [
     ),
     Summary(
         "invite",
-        "[OPTIONS] --address HOST",
+        "[OPTIONS] (--address HOST | --switchover)",
         "Write the invitation with which another host joins a cluster of `init`",
     ),
     Summary(
@@ -476,7 +476,7 @@ fn arguments(command: &str) -> Vec<Arg> {
         ],
         SWITCHOVER_SITE => vec![
             cluster(),
-            file("to", None, "The configuration file of an agent of the standby cluster"),
+            file("to", None, "The configuration file of an agent of the standby cluster, or its `invite --switchover`. Use - for stdin."),
             option("timeout", None, "Maximum time for the standby cluster to receive all WAL, after which this cluster accepts writes again (default: 30)").value_name("SECONDS"),
             flag("dry-run", "Run the checks, print the plan, and change nothing"),
             force(),

@@ -19,7 +19,6 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             "HOST",
             "The IP address or name under which other hosts reach the new one",
         )
-        .required(true)
         .action(ArgAction::Append)
     };
     let client_name = || {
@@ -100,7 +99,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 Arg::new("CLUSTER_NAME")
                     .required(true)
                     .value_hint(ValueHint::Other),
-                address(),
+                address().required(true),
                 value(
                     "clients",
                     "NETWORK",
@@ -150,10 +149,14 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         ]
         .concat(),
         "invite" => vec![
-            address(),
+            address().required_unless_present("switchover"),
             client_name(),
             flag("router", "Invite a router"),
             flag("witness", "Invite a witness"),
+            value("standby-cluster", "NAME", "Invite the first member of a second site, which follows this cluster"),
+            value("clients", "NETWORK", "With --standby-cluster: further applications and routers of that site; may be repeated").action(ArgAction::Append),
+            flag("rekey", "With --standby-cluster: only give an existing site the keys of `rekey --compromised`"),
+            flag("switchover", "Let `switchover-site` on the other site use this cluster for an hour"),
             file(
                 "output",
                 Some('o'),

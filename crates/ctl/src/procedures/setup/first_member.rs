@@ -16,7 +16,7 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember};
+use crate::host::{AGENT_TIMEOUT, LocalMember, size_of};
 use crate::procedures::steps::{Probe, Progress};
 
 /// Returns the invitation that the first member writes for itself, with new authorities.
@@ -88,17 +88,33 @@ pub(super) async fn start(
     }
 
     let member = LocalMember::of(context)?;
+    let hint = "`journalctl -u primacy` has the log of its agent";
+    let read = async || {
+        require_agent(layout, record, began).await?;
+        Ok::<_, Failure>(member.read().await.unwrap_or_default())
+    };
+    let appears = async || {
+        Ok(Probe::ready_if(
+            read().await?.member(name).is_some(),
+            format!("{name} is not in the store. {hint}"),
+        ))
+    };
+    progress.wait(Some(AGENT_TIMEOUT), appears).await?;
+    // The first member of a second site copies the data.
+    let is_copy = context
+        .section("bootstrap")
+        .is_some_and(|it| it["dcs"]["standby_cluster"].is_object());
     let own = progress
-        .wait(Some(AGENT_TIMEOUT), async || {
-            require_agent(layout, record, began).await?;
-            let cluster = member.read().await.unwrap_or_default();
+        .wait((!is_copy).then_some(AGENT_TIMEOUT), async || {
+            let cluster = read().await?;
             let leader = cluster.leader_member().filter(|_| {
                 cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
             });
             let leader = leader.filter(|it| it.data.state == Some(State::Running));
-            Ok(Probe::from(leader.cloned().ok_or(format!(
-                "{name} does not lead yet. `journalctl -u primacy` has the log of its agent"
-            ))))
+            Ok(Probe::from(leader.cloned().ok_or_else(|| match is_copy {
+                true => format!("{} are here. {hint}", size_of(member.data_dir())),
+                false => format!("{name} does not lead yet. {hint}"),
+            })))
         })
         .await?;
     // With that section, a host that has lost its data would create an empty cluster after `store recover`.

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::envelope::{self, MAX_BYTES};
 use super::keys::Keys;
+use super::pass::Pass;
+use super::second_site::SecondSite;
 use crate::Failure;
-use crate::error::refuse;
 
 pub(super) const DEDICATED_ROLES: [&str; 3] = ["primacy", "primacy_replicator", "primacy_router"];
 
@@ -120,7 +121,7 @@ impl Content {
 }
 
 impl Invitation {
-    /// Format 2 adds [`Content::Bytes`], and format 3 the lasting keys and the client names. Release 0.3.0 reads only format 1.
+    /// Format 2 adds [`Content::Bytes`], and format 3 the lasting keys, the client names, and the other messages. Release 0.3.0 reads only format 1.
     pub(super) fn format(&self) -> u32 {
         match self.backup_config {
             _ if self.keys.server.is_some() || !self.client_names.is_empty() => 3,
@@ -128,16 +129,39 @@ impl Invitation {
             _ => 1,
         }
     }
+}
 
-    pub(super) fn parse(input: &[u8]) -> Result<Self, Failure> {
-        let Some(content) = envelope::unwrap(input)? else {
-            refuse!(
-                "the input is not an invitation. Pipe the output of `primacy invite` into this command"
-            );
+/// What `invite` writes.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Message {
+    Host(Box<Invitation>),
+    SecondSite { second_site: Box<SecondSite> },
+    Pass { pass: Pass },
+}
+
+impl Message {
+    pub(super) fn text(&self) -> String {
+        let format = match self {
+            Message::Host(invitation) => invitation.format(),
+            _ => 3,
         };
-        let invitation: Self = serde_json::from_value(content).map_err(|_| envelope::damaged())?;
-        super::requirements::name("cluster", &invitation.cluster.scope)?;
-        Ok(invitation)
+        envelope::wrap(format, &serde_json::json!(self))
+    }
+
+    /// Returns `None` if the input has no invitation.
+    pub(super) fn parse(input: &[u8]) -> Result<Option<Self>, Failure> {
+        let Some(content) = envelope::unwrap(input)? else {
+            return Ok(None);
+        };
+        let message = serde_json::from_value(content).map_err(|_| envelope::damaged())?;
+        let cluster = match &message {
+            Message::Host(invitation) => &invitation.cluster,
+            Message::SecondSite { second_site } => &second_site.cluster,
+            Message::Pass { .. } => return Ok(Some(message)),
+        };
+        super::requirements::name("cluster", &cluster.scope)?;
+        Ok(Some(message))
     }
 }
 

@@ -3,18 +3,20 @@
 use std::io::Write;
 use std::net::ToSocketAddrs;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use itertools::Itertools;
 use tokio::time::timeout;
 
-use super::envelope::{self, MAX_BYTES};
-use super::invitation::{Content, Invitation, Role};
+use super::envelope::MAX_BYTES;
+use super::invitation::{Content, Invitation, Message, Role};
+use super::keys::Authorities;
 use super::layout::Layout;
+use super::pass::Pass;
 use super::record::Record;
-use super::requirements;
+use super::{requirements, second_site};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -26,21 +28,28 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let options = &context.options;
-    let role = match (options.is_set("router"), options.is_set("witness")) {
-        (true, true) => return Err(options.invalid("Choose one of '--router' and '--witness'.")),
-        (true, _) => Role::Router,
-        (_, true) => Role::Witness,
-        _ => Role::Member,
-    };
-    if options.text("output").is_none() && context.console.is_terminal() {
+    let standby_cluster = options.text("standby-cluster").map(String::from);
+    let flags = ["router", "witness", "switchover"].map(|it| options.is_set(it));
+    if flags.iter().filter(|it| **it).count() + usize::from(standby_cluster.is_some()) > 1 {
+        return Err(options.invalid(
+            "Choose one of '--router', '--witness', '--standby-cluster', and '--switchover'.",
+        ));
+    }
+    if standby_cluster.is_none()
+        && (options.is_set("rekey") || !options.texts("clients").is_empty())
+    {
+        return Err(options.invalid("'--clients' and '--rekey' need '--standby-cluster'."));
+    }
+    let output = options.text("output").map(PathBuf::from);
+    if output.is_none() && context.console.is_terminal() {
         refuse!(
             "an invitation is a lasting credential. Pipe it into `ssh HOST primacy join`, or use --output FILE"
         );
     }
-    let (address, layout) = (
-        requirements::address(options)?,
-        Layout::new(options, Role::Member)?,
-    );
+    if let Some(path) = output.as_ref().filter(|it| it.exists()) {
+        refuse!("{} exists. Name a new file", path.display());
+    }
+    let layout = Layout::new(options, Role::Member)?;
     let own = Record::of_member(&layout)?.invitation;
     let Some(authorities) = &own.keys.authorities else {
         refuse!("this host lacks the authorities' keys. Run the command on another member")
@@ -55,6 +64,70 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             .collect(),
         _ => own.contacts.clone(),
     };
+    let hosts = [own.address.clone()]
+        .into_iter()
+        .chain(others)
+        .unique()
+        .collect_vec();
+    let of_host = async |role| {
+        Ok::<_, Failure>(Message::Host(Box::new(
+            of_host(
+                context,
+                &layout,
+                &own,
+                authorities,
+                &member,
+                role,
+                hosts.clone(),
+            )
+            .await?,
+        )))
+    };
+    let message = match (&standby_cluster, flags) {
+        (Some(scope), _) => Message::SecondSite {
+            second_site: Box::new(second_site::invite(context, &own, &member, scope).await?),
+        },
+        (_, [_, _, true]) => Message::Pass {
+            pass: Pass::new(
+                authorities,
+                &own.cluster.scope,
+                &hosts,
+                own.cluster.store_port,
+            )?,
+        },
+        (_, [true, ..]) => of_host(Role::Router).await?,
+        (_, [_, true, _]) => of_host(Role::Witness).await?,
+        _ => of_host(Role::Member).await?,
+    };
+    let text = message.text();
+    if text.len() > MAX_BYTES {
+        refuse!(
+            "{} is too large for an invitation",
+            layout.backup_config().display()
+        );
+    }
+    let Some(path) = &output else {
+        return context.console.write(&text);
+    };
+    let file = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path);
+    file.and_then(|mut it| it.write_all(text.as_bytes()))
+        .map_err(Failure::file("write", path))
+}
+
+async fn of_host(
+    context: &Context,
+    layout: &Layout,
+    own: &Invitation,
+    authorities: &Authorities,
+    member: &LocalMember,
+    role: Role,
+    mut contacts: Vec<String>,
+) -> Result<Invitation, Failure> {
+    let address = requirements::address(&context.options)?;
     let rules = member
         .config
         .postgresql
@@ -66,50 +139,32 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             "a router logs in for its clients, but {address} is outside --clients. Add its network to postgresql.pg_hba with `primacy edit-config`"
         );
     }
-    let contacts = [own.address.clone()]
-        .into_iter()
-        .chain(others)
-        .unique()
-        .filter(|it| role == Role::Router || *it != address);
+    contacts.retain(|it| role == Role::Router || *it != address);
     let client_names = requirements::client_names(&context.options, &own.client_names)?;
-    let invitation = Invitation {
+    let backup_config = match role {
+        Role::Member => Content::read(&layout.backup_config())?,
+        _ => None,
+    };
+    for path in layout
+        .other_backup_files(own)
+        .iter()
+        .filter(|_| role == Role::Member)
+    {
+        Progress::of(context).step(format!(
+            "The invitation does not contain {}. If the backups of this cluster need it, copy it to the other host.",
+            path.display()
+        ));
+    }
+    Ok(Invitation {
         cluster: own.cluster.clone(),
         role,
         major: member.major().await?.unwrap_or(own.major),
-        contacts: contacts.collect(),
+        contacts,
         keys: authorities.issue(role, &address, &client_names)?,
         client_names,
-        backup_config: match role {
-            Role::Member => Content::read(&layout.backup_config())?,
-            _ => None,
-        },
+        backup_config,
         address,
-    };
-    let text = envelope::wrap(invitation.format(), &serde_json::json!(invitation));
-    if text.len() > MAX_BYTES {
-        refuse!(
-            "{} is too large for an invitation",
-            layout.backup_config().display()
-        );
-    }
-    if role == Role::Member {
-        for path in layout.other_backup_files(&own) {
-            Progress::of(context).step(format!(
-                "The invitation does not contain {}. If the backups of this cluster need it, copy it to the other host.",
-                path.display()
-            ));
-        }
-    }
-    let Some(path) = context.options.text("output").map(Path::new) else {
-        return context.console.write(&text);
-    };
-    let file = std::fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path);
-    file.and_then(|mut it| it.write_all(text.as_bytes()))
-        .map_err(Failure::file("write", path))
+    })
 }
 
 /// Returns false only if this line of `pg_hba.conf` certainly admits no password from the host.

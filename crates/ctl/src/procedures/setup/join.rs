@@ -5,11 +5,11 @@ use primacy_model::{Cluster, ProblemKind, ReplicationState, slot_name};
 use primacy_net::{ClientOptions, HttpClient};
 use tokio::time::Instant;
 
-use super::invitation::{Invitation, Role, endpoint};
+use super::invitation::{Invitation, Message, Role, endpoint};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::trial::{self, Trial};
-use super::{config_text, envelope, refresh, rekey, requirements, votes};
+use super::{config_text, envelope, refresh, rekey, requirements, second_site, votes};
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::STATUS_TIMEOUT;
@@ -19,7 +19,18 @@ use crate::procedures::steps::{Probe, Progress};
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let file = context.options.text("FILE").unwrap_or("-").to_owned();
-    let invitation = Invitation::parse(&envelope::input(context, &file).await?)?;
+    let invitation = match Message::parse(&envelope::input(context, &file).await?)? {
+        Some(Message::Host(invitation)) => *invitation,
+        Some(Message::SecondSite { second_site }) => {
+            return second_site::join(context, *second_site).await;
+        }
+        Some(Message::Pass { .. }) => {
+            refuse!("this invitation is for `primacy switchover-site --to -`")
+        }
+        None => refuse!(
+            "the input is not an invitation. Pipe the output of `primacy invite` into this command"
+        ),
+    };
     let (layout, progress) = (
         Layout::new(&context.options, invitation.role)?,
         Progress::of(context),

@@ -10,6 +10,7 @@ use super::invitation::{Invitation, Role};
 use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
 use super::record::{Record, Stage};
+use super::second_site;
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -29,6 +30,10 @@ const SAME_ROOT: &str = "Applications keep their all.pem. If a member's keys wer
 const NEW_ROOT: &str = "\
 Give the applications the new all.pem.
 After a theft, also change their passwords and the credentials of the backup repository.";
+const SAME_LINK: &str = "The link to the other site stays, so the former key for replication can still read all data. Only --compromised replaces it.";
+const NEW_LINK: &str = "\
+The other site gets no WAL until it has the new root. Pause it, and begin its own round of new keys on one of its standbys:
+`primacy invite --standby-cluster NAME --rekey --address HOST | ssh HOST primacy join --rekey`";
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let layout = Layout::new(&context.options, Role::Member)?;
@@ -37,11 +42,24 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let is_compromised = context.options.is_set("compromised");
     if record.stage == Stage::Finished || is_compromised && !record.has_new_root {
         let cluster = require_standby(context, &layout, &mut record).await?;
+        let settings = cached_settings(LocalMember::of(context)?.data_dir());
+        let is_linked = second_site::is_linked(&settings);
+        if is_compromised
+            && settings
+                .get("standby_cluster")
+                .is_some_and(primacy_model::truthy)
+        {
+            refuse!(
+                "both sites share the root, so run this command on the primary site first. It prints how this site follows"
+            );
+        }
         let present = &record.invitation.keys;
         let has_lasting_keys =
             present.lasting().is_some() || prepare_lasting_keys(context, cluster.as_ref()).await?;
         let kept = match &present.authorities {
-            Some(authorities) if has_lasting_keys && !is_compromised => authorities.kept(false)?,
+            Some(authorities) if has_lasting_keys && !is_compromised => {
+                authorities.kept(is_linked)?
+            }
             _ => None,
         };
         record.has_new_root = kept.is_none();
@@ -51,7 +69,32 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         };
         issue(context, &layout, &mut record, lasting)?;
     }
-    finish(context, &layout, &mut record).await
+    install(context, &layout, &mut record).await?;
+    context.print(NEXT_STEPS)?;
+    let has_same_root = record.invitation.keys.server.is_some() && !record.has_new_root;
+    context.print(if has_same_root { SAME_ROOT } else { NEW_ROOT })?;
+    if record.invitation.keys.server.is_some()
+        && second_site::is_linked(&cached_settings(LocalMember::of(context)?.data_dir()))
+    {
+        context.print(if has_same_root { SAME_LINK } else { NEW_LINK })?;
+    }
+    Ok(())
+}
+
+/// Like `rekey`, with the lasting keys that the other site has created.
+pub(super) async fn follow(
+    context: &mut Context,
+    layout: &Layout,
+    mut record: Record,
+    lasting: Lasting,
+) -> Result<(), Failure> {
+    if record.invitation.keys.lasting() != Some(&lasting) {
+        require_standby(context, layout, &mut record).await?;
+        record.has_new_root = true;
+        issue(context, layout, &mut record, Some(lasting))?;
+    }
+    install(context, layout, &mut record).await?;
+    context.print(format!("{NEXT_STEPS}\n{NEW_ROOT}"))
 }
 
 /// Returns the cluster, unless the store does not respond because the certificates have expired.
@@ -127,17 +170,6 @@ fn issue(
         client_names,
     )?;
     record.save(layout, Stage::Rekeying)
-}
-
-async fn finish(
-    context: &mut Context,
-    layout: &Layout,
-    record: &mut Record,
-) -> Result<(), Failure> {
-    install(context, layout, record).await?;
-    context.print(NEXT_STEPS)?;
-    let has_same_root = record.invitation.keys.server.is_some() && !record.has_new_root;
-    context.print(if has_same_root { SAME_ROOT } else { NEW_ROOT })
 }
 
 /// Outside a pause, the restart of the agent would stop PostgreSQL. The store may have no majority, so the agent's own copy counts.

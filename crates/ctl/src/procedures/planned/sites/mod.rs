@@ -14,6 +14,7 @@ use itertools::Itertools;
 use primacy_client::Target;
 use primacy_model::{Member, chain};
 use primacy_net::Method;
+use tempfile::TempDir;
 use tokio::time::{Instant, timeout};
 
 use self::plan::{Marker, Stage};
@@ -22,6 +23,7 @@ use crate::Failure;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::procedures::setup::pass;
 use crate::signals::termination;
 
 /// Maximum time from the demotion to the promotion, unless `--timeout` is given.
@@ -35,7 +37,7 @@ const LAST_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let timeout = context.options.seconds("timeout")?;
-    let (source, target) = connect(context)?;
+    let (source, target, _keys) = connect(context).await?;
     let mut switch = Switch {
         source: &source,
         target: &target,
@@ -75,16 +77,29 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     context.print(summary)
 }
 
-fn connect(context: &Context) -> Result<(Site, Site), Failure> {
-    let Some(file) = context.options.text("to") else {
-        return Err(context.options.invalid("Missing option '--to'."));
+/// Also returns the directory of temporary keys, which the target needs.
+async fn connect(context: &mut Context) -> Result<(Site, Site, Option<TempDir>), Failure> {
+    let options = &context.options;
+    let Some(file) = &options.text("to").map(String::from) else {
+        return Err(options.invalid("Missing option '--to'."));
     };
+    if file == "-" && !options.is_set("force") && !options.is_set("dry-run") {
+        return Err(
+            options.invalid("With '--to -', the command cannot ask. Add '--dry-run' or '--force'.")
+        );
+    }
     if context.configured_group().is_some() {
         refuse!("switchover-site does not support Citus. Use demote-cluster and promote-cluster");
     }
     let own = context.target()?;
-    let (remote, Some(scope)) = context.connect_with(file)? else {
-        refuse!("{file} has no scope. Use the configuration file of an agent of the other site");
+    let (remote, scope, keys) = match pass::open(context, file).await? {
+        Some(visit) => (visit.remote, visit.scope, Some(visit.keys)),
+        None => match context.connect_with(file)? {
+            (remote, Some(scope)) => (remote, scope, None),
+            _ => refuse!(
+                "{file} has no scope. Use the configuration file of an agent of the other site"
+            ),
+        },
     };
     let (from, to) = match own.scope == scope {
         true => ("the source site".into(), "the target site".into()),
@@ -100,7 +115,7 @@ fn connect(context: &Context) -> Result<(Site, Site), Failure> {
         remote,
         target: Target { scope, group: None },
     };
-    Ok((source, target))
+    Ok((source, target, keys))
 }
 
 struct Switch<'a> {
