@@ -106,6 +106,16 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "Certificates of `primacy init`",
+        layer: Cluster,
+        origin: Primacy,
+        sections: &[("", "")],
+        settings: settings! {
+            "client_names" Unchecked(&TEXTS), Unset, Live =>
+                "The names under which applications reach the cluster. `--client-name` adds one. A host's certificate gets them with its next `join` or `rekey`.";
+        },
+    },
+    Group {
         title: "Problems",
         layer: Cluster,
         origin: Primacy,

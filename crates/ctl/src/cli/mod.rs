@@ -191,8 +191,9 @@ impl Options {
     /// All texts of an option or argument that may be repeated.
     pub(crate) fn texts(&self, name: &str) -> Vec<String> {
         self.matches
-            .get_many::<String>(name)
+            .try_get_many::<String>(name)
             .into_iter()
+            .flatten()
             .flatten()
             .cloned()
             .collect()

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
+use super::requirements::CLIENT_NAMES;
 
 pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let Invitation {
@@ -246,6 +247,9 @@ pub(super) fn with_access(
         *list = first.into_iter().chain(kept).chain(last).unique().collect();
     }
     let mut settings = settings.as_object().cloned().unwrap_or_default();
+    if !record.invitation.client_names.is_empty() {
+        settings.insert(CLIENT_NAMES.into(), json!(record.invitation.client_names));
+    }
     if record.site.is_some() {
         settings.insert("synchronous_cross_site".into(), "prefer_remote".into());
     } else {

@@ -167,8 +167,12 @@ pub(super) fn blueprint(options: &Options, own_port: Option<u16>) -> Result<Blue
         listens_locally: true,
         adoption: None,
     };
+    // Routers on hosts of their own may have the port that applications already use.
+    let port = Some(cluster.port)
+        .filter(|it| *it != cluster.router_port)
+        .unwrap_or(0);
     if ![
-        cluster.port,
+        port,
         cluster.store_port,
         cluster.api_port,
         cluster.api_port + 1,
@@ -206,7 +210,7 @@ async fn requested(options: &Options) -> Result<Record, Failure> {
         .flatten()
         .map(String::from),
     );
-    let names = requirements::client_names(options, &[])?;
+    let names = requirements::client_names(options, &Map::new())?;
     let invitation =
         first_member::invitation(options, cluster, address, major, names, Lasting::new()?)?;
     let mut record = Record::new(options, bin_dir, invitation)?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use itertools::Itertools;
+use serde_json::json;
 use tokio::time::timeout;
 
 use super::envelope::MAX_BYTES;
@@ -16,11 +17,12 @@ use super::keys::Authorities;
 use super::layout::Layout;
 use super::pass::Pass;
 use super::record::Record;
+use super::requirements::CLIENT_NAMES;
 use super::{requirements, second_site};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::LocalMember;
+use crate::host::{LocalMember, cached_settings};
 use crate::procedures::steps::Progress;
 
 /// Maximum time to learn the other members. During `rekey`, the store has no majority, and clients may be waiting.
@@ -50,14 +52,21 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         refuse!("{} exists. Name a new file", path.display());
     }
     let layout = Layout::new(options, Role::Member)?;
-    let own = Record::of_member(&layout)?.invitation;
+    let mut own = Record::of_member(&layout)?.invitation;
     let Some(authorities) = &own.keys.authorities else {
         refuse!("this host lacks the authorities' keys. Run the command on another member")
     };
     layout.load(context)?;
     let mut member = LocalMember::of(context)?;
-    let others = match timeout(STORE_TIMEOUT, member.refresh()).await {
-        Ok(Ok(cluster)) => cluster
+    let cluster = timeout(STORE_TIMEOUT, member.refresh())
+        .await
+        .ok()
+        .and_then(Result::ok);
+    let config = cluster.as_ref().and_then(|it| it.config.as_ref());
+    let settings = config.map_or_else(|| cached_settings(member.data_dir()), |it| it.value.clone());
+    own.client_names = requirements::client_names(&context.options, &settings)?;
+    let others = match &cluster {
+        Some(cluster) => cluster
             .members
             .iter()
             .filter_map(|it| Some(it.data.connection()?.host))
@@ -99,6 +108,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         (_, [_, true, _]) => of_host(Role::Witness).await?,
         _ => of_host(Role::Member).await?,
     };
+    // Every member knows the settings, so that no later invitation lacks the name.
+    let names = json!(own.client_names);
+    if !context.options.texts("client-name").is_empty()
+        && standby_cluster.is_none()
+        && settings.get(CLIENT_NAMES) != Some(&names)
+    {
+        member.patch_config(json!({CLIENT_NAMES: names})).await?;
+    }
     let text = message.text();
     if text.len() > MAX_BYTES {
         refuse!(
@@ -140,7 +157,6 @@ async fn of_host(
         );
     }
     contacts.retain(|it| role == Role::Router || *it != address);
-    let client_names = requirements::client_names(&context.options, &own.client_names)?;
     let backup_config = match role {
         Role::Member => Content::read(&layout.backup_config())?,
         _ => None,
@@ -160,8 +176,8 @@ async fn of_host(
         role,
         major: member.major().await?.unwrap_or(own.major),
         contacts,
-        keys: authorities.issue(role, &address, &client_names)?,
-        client_names,
+        keys: authorities.issue(role, &address, &own.client_names)?,
+        client_names: own.client_names.clone(),
         backup_config,
         address,
     })

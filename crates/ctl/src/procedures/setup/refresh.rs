@@ -36,12 +36,6 @@ pub(super) async fn refreshed(
     }
     let has_same_keys = known.keys.members == invitation.keys.members;
     let has_new_name = (invitation.client_names.iter()).any(|it| !known.client_names.contains(it));
-    let lost_name = (known.client_names.iter()).find(|it| !invitation.client_names.contains(it));
-    if let Some(name) = lost_name.filter(|_| has_new_name || !has_same_keys || has_moved) {
-        refuse!(
-            "this host's certificate has the name {name}, which applications may use. Add `--client-name {name}` to `primacy invite`"
-        );
-    }
     let mut stage = record.stage;
     if has_same_keys {
         if !has_new_name && !has_moved {
@@ -79,10 +73,6 @@ pub(super) async fn refreshed(
             },
             &progress,
         )?;
-        progress.step(format!(
-            "A vote of this host in the store reports the site after the next restart of {}.",
-            layout.unit()
-        ));
     }
     // The record is saved last, so that the next attempt repeats an interrupted reload.
     if former.stage > Stage::New && has_same_keys && (has_new_name || record.site != former.site) {

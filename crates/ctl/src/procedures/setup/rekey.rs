@@ -10,7 +10,7 @@ use super::invitation::{Invitation, Role};
 use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::second_site;
+use super::{requirements, second_site};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -164,6 +164,10 @@ fn issue(
         client_names,
         ..
     } = &mut record.invitation;
+    *client_names = requirements::client_names(
+        &context.options,
+        &cached_settings(LocalMember::of(context)?.data_dir()),
+    )?;
     *keys = Authorities::new(&context.options, keys.generation + 1, lasting)?.issue(
         Role::Member,
         address,

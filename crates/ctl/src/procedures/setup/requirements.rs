@@ -5,8 +5,10 @@ use std::net::{IpAddr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
+use primacy_config::Map;
 use primacy_postgres::{Server, Settings};
 use rustix::fs::{Access, access};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::invitation::{Invitation, Role};
@@ -16,6 +18,8 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, Account};
+
+pub(super) const CLIENT_NAMES: &str = "client_names";
 
 /// A name becomes part of paths, of slots, and of a stanza.
 pub(super) fn name(of: &str, text: &str) -> Result<String, Failure> {
@@ -55,12 +59,20 @@ pub(super) fn address(options: &Options) -> Result<String, Failure> {
     }
 }
 
-/// Returns the known names, and those of `--client-name`.
-pub(super) fn client_names(options: &Options, known: &[String]) -> Result<Vec<String>, Failure> {
-    let given = options.texts("client-name");
-    let given = given.iter().map(|it| host("client-name", it));
-    let names: Vec<String> = known.iter().cloned().map(Ok).chain(given).try_collect()?;
-    Ok(names.into_iter().sorted().dedup().collect())
+/// Returns the names in the cluster's settings, and those of `--client-name`.
+pub(super) fn client_names(options: &Options, settings: &Map) -> Result<Vec<String>, Failure> {
+    let known = match settings.get(CLIENT_NAMES) {
+        Some(Value::Array(names)) => names.as_slice(),
+        name => name.map(std::slice::from_ref).unwrap_or_default(),
+    };
+    let names = known
+        .iter()
+        .filter_map(Value::as_str)
+        .map(String::from)
+        .chain(options.texts("client-name"));
+    names
+        .map(|it| host("client-name", &it))
+        .process_results(|it| it.unique().collect())
 }
 
 pub(super) fn site(options: &Options) -> Result<Option<String>, Failure> {

@@ -82,7 +82,7 @@ pub(super) async fn invite(
         },
         address: requirements::address(options)?,
         major: member.major().await?.unwrap_or(own.major),
-        client_names: requirements::client_names(options, &own.client_names)?,
+        client_names: own.client_names.clone(),
         lasting: lasting.clone(),
         source: None,
     };

@@ -91,7 +91,7 @@ impl Preparation {
             .filter(|it| *it != address)
             .map(String::from)
             .collect();
-        let names = requirements::client_names(options, &[])?;
+        let names = requirements::client_names(options, &Map::new())?;
         let invitation = first_member::invitation(
             options,
             cluster,
