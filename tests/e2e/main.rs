@@ -101,6 +101,7 @@ mod top;
 mod unusual;
 mod watchdog;
 mod witness;
+mod zones;
 mod zookeeper;
 
 const EXECUTABLE: &str = env!("CARGO_BIN_EXE_primacy");
