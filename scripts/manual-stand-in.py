@@ -27,6 +27,8 @@ def apt(arguments):
             Path("/etc/primacy").mkdir(exist_ok=True)
             subprocess.run("id primacy || useradd --system --user-group primacy", shell=True, check=True, capture_output=True)
             link(lambda name: "primacy")
+        elif package == "keepalived":
+            (UNITS / "keepalived.service").write_text("ExecStart=/usr/sbin/keepalived --dont-fork --log-console\n")
         elif package == "patroni":
             shutil.copy(PACKAGE / "units/patroni.service", UNITS)
             link(lambda name: f"{PATRONI}/{name}")

@@ -35,7 +35,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 HOSTS = {"pg1": "10.0.0.11", "pg2": "10.0.0.12", "pg3": "10.0.0.13", "client": "10.0.0.14", "pg4": "10.0.0.15",
-         "app": "10.0.0.20"}
+         "app": "10.0.0.20", "app2": "10.0.0.21", "dr1": "10.0.0.31", "dr2": "10.0.0.32", "dr3": "10.0.0.33"}
 MEMBERS = ["pg1", "pg2", "pg3"]
 # Maximum time in seconds to wait for a condition or an output.
 TIMEOUT = 90

@@ -44,6 +44,26 @@ async fn life_of_a_cluster_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn second_life_with_keepalived_as_root() -> Result<()> {
+    follow(&["tests/manual/second-life.md"], false).await
+}
+
+#[tokio::test]
+async fn adoptions_with_pgbackrest_and_upgrade_as_root() -> Result<()> {
+    follow(&["tests/manual/adoptions.md"], false).await
+}
+
+#[tokio::test]
+async fn rights_and_loss_of_a_site_as_root() -> Result<()> {
+    follow(&["tests/manual/second-site.md"], false).await
+}
+
+#[tokio::test]
+async fn new_addresses_and_pgbouncer_as_root() -> Result<()> {
+    follow(&["tests/manual/moves.md"], false).await
+}
+
+#[tokio::test]
 async fn refusals_and_rights_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/setup.md"], false).await
 }
@@ -180,6 +200,11 @@ mod quick {
             false,
         )
         .await
+    }
+
+    #[tokio::test]
+    async fn adoption_and_second_site_as_root() -> Result<()> {
+        follow(&["tests/manual/adopted.md"], false).await
     }
 
     #[test]

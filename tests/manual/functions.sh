@@ -3,8 +3,14 @@
 # shellcheck disable=SC2029,SC2032,SC2033
 # For the pages that scripts/manual.py runs. Most functions work on the workstation, and expect the cluster of the quickstart.
 
-declare -A ADDRESS=([pg1]=10.0.0.11 [pg2]=10.0.0.12 [pg3]=10.0.0.13 [client]=10.0.0.14 [pg4]=10.0.0.15 [app]=10.0.0.20)
+declare -A ADDRESS=([pg1]=10.0.0.11 [pg2]=10.0.0.12 [pg3]=10.0.0.13 [client]=10.0.0.14 [pg4]=10.0.0.15 [app]=10.0.0.20
+    [app2]=10.0.0.21 [dr1]=10.0.0.31 [dr2]=10.0.0.32 [dr3]=10.0.0.33)
 APP="host=10.0.0.20 port=5000 user=app password=secret dbname=shop sslmode=verify-full sslrootcert=/etc/primacy/router-tls/all.pem"
+APP_HOST=app
+MEMBERS="pg1 pg2 pg3 pg4"
+# A page may change these three.
+# shellcheck disable=SC1091
+[[ ! -e /mnt/variables ]] || . /mnt/variables
 
 ssh() {
     nsenter --target "$(< "/mnt/$1/pid")" --mount --net --uts --pid --ipc bash -ec "${*:2}"
@@ -63,7 +69,7 @@ interrupt() {
 
 # with PATH: prints the hosts that pass this health check.
 with() {
-    for host in pg1 pg2 pg3 pg4; do
+    for host in $MEMBERS; do
         if ssh "$host" curl -fskm 3 -o /dev/null "https://${ADDRESS[$host]}:8008/$1"; then echo "$host"; fi
     done | grep .
 }
@@ -74,7 +80,7 @@ on_leader() {
 }
 
 sql() {
-    ssh app "psql '$APP' -qAt -v ON_ERROR_STOP=1" <<< "$1"
+    ssh "$APP_HOST" "psql '$APP' -qAt -v ON_ERROR_STOP=1" <<< "$1"
 }
 
 # Turns a host off, so that it does not even refuse connections.
@@ -82,9 +88,11 @@ lose() {
     ssh "$1" 'ip link set eth0 down; poweroff -ff' || true
 }
 
-# Writes in one session for as long as that lasts, and records the acknowledged rows. It runs on app.
+# Writes in one session for as long as that lasts, and records the acknowledged rows. It runs on the application's host.
 write_forever() {
     while :; do
+        # shellcheck disable=SC1091
+        [[ ! -e /mnt/variables ]] || . /mnt/variables
         while echo 'INSERT INTO ledger VALUES (md5(random()::text)) RETURNING id;'; do sleep 0.05; done |
             psql "$APP" -qAt >> /mnt/acknowledged 2>> /mnt/errors || sleep 0.5
     done
@@ -93,7 +101,7 @@ write_forever() {
 start_application() {
     sql 'CREATE TABLE ledger (id text PRIMARY KEY)'
     touch /mnt/acknowledged /mnt/errors
-    ssh app write_forever &> /dev/null &
+    ssh "$APP_HOST" write_forever &> /dev/null &
 }
 
 has_written_more() {
@@ -124,4 +132,22 @@ undisturbed() {
 note_moment() {
     [[ ! -e /mnt/acknowledged ]] || cp /mnt/acknowledged /mnt/acknowledged-then
     date --utc '+%F %T.%6N+00' > /mnt/moment
+}
+
+# rekey_cluster HOST:OPTIONS... changes the keys as the runbook says, and then those of these witnesses and routers.
+# FIRST_STEP replaces `primacy rekey`, and runs on the workstation with $first set.
+rekey_cluster() {
+    local leader first host entry witnesses=() routers=()
+    leader=$(with leader) first=$(with replica | head -n 1)
+    for entry in "$@"; do
+        if [[ $entry == *:--witness ]]; then witnesses+=("$entry"); else routers+=("$entry"); fi
+    done
+    mapfile -t standbys < <(with replica | tail -n +2)
+    ssh "$first" primacy pause --wait
+    eval "${FIRST_STEP:-ssh $first primacy rekey}"
+    for entry in "${standbys[@]/%/:}" "${witnesses[@]}" "$leader:" "${routers[@]}"; do
+        host=${entry%:*}
+        ssh "$first" primacy invite --address "${ADDRESS[$host]}" "${entry#*:}" | ssh "$host" primacy join --rekey
+    done
+    eventually ssh "$first" primacy resume --wait
 }
