@@ -132,6 +132,6 @@ pub(crate) fn watched_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
         && status.global.synchronous_mode != SynchronousMode::Off
         && !status.global.standby_silence_timeout.is_zero()
         && !status.global.pause
-        && !cluster.sync.standbys.is_empty();
+        && StandbyWatch::is_needed(cluster, &status.observation);
     is_needed.then_some(cluster)
 }

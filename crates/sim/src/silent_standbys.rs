@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::Event;
+use primacy_ha::{Event, StandbyWatch};
 
 use crate::node::{Agent, AgentTask};
 use crate::world::{NodeId, World};
@@ -54,7 +54,8 @@ impl World {
         } = self.nodes[node].agent.as_mut()?;
         let (cluster, _) = machine.view()?;
         let leads = machine.lease().is_held(now) && self.servers[node].answers();
-        if !leads || machine.global().pause || cluster.sync.standbys.is_empty() {
+        if !leads || machine.global().pause || !StandbyWatch::is_needed(cluster, machine.server().0)
+        {
             return None;
         }
         let has_ended = standbys.record(connections, now);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::GlobalConfig;
-use primacy_model::{Cluster, Member, MemberName, StandbyConnection};
+use primacy_model::{Cluster, Member, MemberName, Observation, StandbyConnection};
 
 use super::Contact;
 use crate::time::Moment;
@@ -62,6 +62,13 @@ pub struct SilentStandby {
 }
 
 impl StandbyWatch {
+    /// Returns whether commits may wait for a standby. One that is being added is not in `/sync` yet, and may be lost too.
+    pub fn is_needed(cluster: &Cluster, server: &Observation) -> bool {
+        let wal = server.wal.as_ref();
+        !cluster.sync.standbys.is_empty()
+            || wal.is_some_and(|it| !it.synchronous_standby_names.is_empty())
+    }
+
     /// Returns when to observe the connections. A pulse can postpone that.
     pub fn next_observation(&self) -> Moment {
         let earliest = self.observed_at + INTERVAL;
