@@ -1,5 +1,6 @@
 //! Access to the store from outside the group, for operators' commands.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -127,12 +128,18 @@ impl RaftClient {
         request: &Request,
         deadline: Instant,
     ) -> Result<Result<(), String>, String> {
+        let mut denials = BTreeSet::new();
         loop {
             let (which, any) = self.outside.member();
             let (peers, member) = (&self.outside.peers, only.unwrap_or(any));
             let attempt = deadline.min(Instant::now() + CHANGE_TIMEOUT);
             let reason = match peers.ask(member, Lane::Calls, request, attempt).await {
                 Ok(Reply::Answer(Answer::Noted)) => return Ok(Ok(())),
+                // Another host may have the former address of a member.
+                Err(AskError::Denied(reason)) if only.is_none() && denials.insert(which) => {
+                    self.outside.try_next(which);
+                    reason
+                }
                 Ok(Reply::Answer(Answer::Refused { reason })) | Err(AskError::Denied(reason)) => {
                     return Err(reason);
                 }

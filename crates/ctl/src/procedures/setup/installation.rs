@@ -161,7 +161,13 @@ impl Layout {
         wanted: &Record,
         progress: &Progress,
     ) -> Result<(), Failure> {
-        let [former, wanted] = [former, wanted].map(|it| files::tree(self, it));
+        // `with_contacts` replaces those in any case.
+        let mut former = former.clone();
+        former
+            .invitation
+            .contacts
+            .clone_from(&wanted.invitation.contacts);
+        let [former, wanted] = [&former, wanted].map(|it| files::tree(self, it));
         self.edit_config(|text| {
             let (text, kept) = config_text::updated(text, &former, &wanted);
             for (key, value) in kept {
