@@ -84,7 +84,7 @@ fn next_change(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Optio
             .cloned()
             .partition(|name| is_ambiguous(s, wal, name));
         if doubtful.is_empty() {
-            return enforce_strict_mode(s, &voters, 0, why);
+            return enforce_strict_mode(s, cluster, &voters, 0, why);
         }
         let doubts: Vec<String> = doubtful
             .iter()
@@ -156,7 +156,7 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
     let active: Names = wanted(s, cluster).iter().map(listed_name).collect();
     if active.is_empty() && s.global.synchronous_mode_strict && sync.has_leader(s.me()) {
         let voters = sync.standbys.iter().cloned().collect();
-        return enforce_strict_mode(s, &voters, sync.quorum as usize, why);
+        return enforce_strict_mode(s, cluster, &voters, sync.quorum as usize, why);
     }
     let state = QuorumState {
         leader: listed_name(leader),
@@ -420,7 +420,9 @@ pub(crate) fn names_by_sync(global: &GlobalConfig, me: &MemberName, cluster: &Cl
         .filter(|name| **name != me)
         .map(|name| (*name).clone())
         .collect();
-    if others.is_empty() && global.synchronous_mode_strict {
+    if global.synchronous_mode_strict
+        && (others.is_empty() || !sites::admits_all(global, cluster, me, &others))
+    {
         return quoted(STRICT_PLACEHOLDER);
     }
     if global.synchronous_mode != SynchronousMode::Quorum && sync.quorum == 0 {
@@ -494,6 +496,7 @@ fn unpublish(cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
 /// Handles strict mode without an eligible standby. `/sync` stays unchanged, and commits wait for its standbys or for a placeholder.
 fn enforce_strict_mode(
     s: &Situation<'_>,
+    cluster: &Cluster,
     voters: &BTreeSet<MemberName>,
     quorum: usize,
     why: &mut Reasons,
@@ -504,6 +507,11 @@ fn enforce_strict_mode(
     let voters: Vec<MemberName> = voters.cloned().collect();
     let quorum_mode = s.global.synchronous_mode == SynchronousMode::Quorum;
     let needed = if quorum_mode { count } else { voters.len() };
+    // Fewer names could confirm a commit that another member of `/sync` lacks.
+    let voters = match sites::admits_all(s.global, cluster, s.me(), &voters) {
+        true => voters,
+        false => Vec::new(),
+    };
     let value = if voters.is_empty() || needed > voters.len() {
         quoted(STRICT_PLACEHOLDER)
     } else if quorum_mode {

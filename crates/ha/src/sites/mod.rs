@@ -10,8 +10,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_config::{CrossSite, SynchronousMode};
-use primacy_model::{Cluster, Member};
+use primacy_config::{CrossSite, GlobalConfig, SynchronousMode};
+use primacy_model::{Cluster, Member, MemberName};
 
 use crate::situation::Situation;
 
@@ -27,6 +27,21 @@ pub(crate) fn is_preferred(s: &Situation<'_>, cluster: &Cluster, site: Option<&S
     site.is_some()
         && site == requested.or(cluster.status.current_site.as_ref())
         && since.is_none_or(|since| s.now.since(since) < limit)
+}
+
+/// Returns whether all of these members may confirm the commits of `primary`. After a failover, `/sync` may name its neighbours.
+pub(crate) fn admits_all(
+    global: &GlobalConfig,
+    cluster: &Cluster,
+    primary: &MemberName,
+    members: &[MemberName],
+) -> bool {
+    let site = |name| cluster.member(name)?.data.site.as_deref();
+    members.iter().all(|it| {
+        global
+            .synchronous_cross_site
+            .admits(site(primary), site(it))
+    })
 }
 
 /// Applies `synchronous_cross_site` to the candidates for synchronous replication, of which commits need `count`.

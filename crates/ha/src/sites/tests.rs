@@ -93,6 +93,23 @@ fn sync_remove_replaces_the_neighbour_with_a_remote_member_that_may_lead() {
 }
 
 #[test]
+fn sync_strict_lets_no_neighbour_confirm_with_remote_only() {
+    let world = streaming("aa", On, RemoteOnly, 1)
+        .sync("pg1", &["pg2"])
+        .names("pg2", &[("pg2", "sync")])
+        .with(|w| w.global.synchronous_mode_strict = true);
+    let Step::Local(LocalStep::SetSynchronousStandbyNames(Some(value))) =
+        world.because(Rule::SyncStrict)
+    else {
+        panic!("the names stay");
+    };
+    assert_eq!(
+        value.trim_matches('"'),
+        primacy_config::parameters::STRICT_PLACEHOLDER
+    );
+}
+
+#[test]
 fn race_peer_site_decides_between_equal_positions_for_a_limited_time() {
     let race = |position| {
         World::unlocked("pg2")
