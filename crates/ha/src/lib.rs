@@ -77,7 +77,7 @@ pub use seal::{
     SealReport, SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
-pub use sites::loss::{Obstacle, Replacement, SiteLoss, Survival};
+pub use sites::loss::{Obstacle, SiteLoss, Survival};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
 pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, is_unknown_slot, shares_slot};

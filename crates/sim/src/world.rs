@@ -82,6 +82,8 @@ pub(crate) struct World {
     pub(crate) disturbed_at: Instant,
     /// The last fault began in a cluster that had recovered from all earlier ones, and no checkpointer has stalled since.
     pub(crate) is_single_fault: bool,
+    /// When a checkpointer last began to stall.
+    pub(crate) stalled_at: Instant,
     /// When the network last delayed the leader's response beyond its deadline. That also happens without a fault.
     pub(crate) pulse_late_at: Instant,
     /// When the network last took up half of the time that a member has to respond about a silent leader.
@@ -159,6 +161,7 @@ impl World {
             ended: Vec::new(),
             disturbed_at: Duration::ZERO,
             is_single_fault: false,
+            stalled_at: Duration::ZERO,
             pulse_late_at: Duration::ZERO,
             request_late_at: Duration::ZERO,
             alarms: Alarms::default(),

@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_dcs::Majority;
-use primacy_ha::{Replacement, SiteLoss, Survival};
+use primacy_ha::{SiteLoss, Survival};
 use primacy_model::{Member, Problem};
 use serde::Serialize;
 
 use super::Facts;
-
-/// Time until commits continue with another synchronous standby. The leader may first choose a second member of the lost site.
-const REPLACEMENT_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct SiteLine {
@@ -64,20 +61,16 @@ impl Facts<'_> {
             }
             Survival::Continues {
                 leader,
-                replacement,
+                wait,
                 has_remote_member,
             } => {
-                let wait = |time| format!("Commits wait for about {} s", seconds(time));
-                let timeout = self.global.standby_silence_timeout;
-                let wait = match replacement {
-                    Replacement::Unnecessary => None,
-                    Replacement::Blocked => Some(blocked.into()),
-                    _ if timeout.is_zero() => Some(wait(self.global.ttl)),
-                    Replacement::Available => Some(wait(REPLACEMENT_TIME)),
-                    Replacement::Missing => Some(wait(timeout)),
-                };
-                let copy = (!has_remote_member && *replacement != Replacement::Blocked)
+                let copy = (!has_remote_member && wait.is_some())
                     .then(|| "New commits have no copy in another site".into());
+                let wait = match wait {
+                    None => Some(blocked.into()),
+                    Some(time) => (!time.is_zero())
+                        .then(|| format!("Commits wait for about {} s", seconds(*time))),
+                };
                 [format!("{leader} continues")]
                     .into_iter()
                     .chain(wait)

@@ -1,6 +1,7 @@
 //! Predicts the loss of each site. The simulator's invariant `site-forecast` compares that with real losses.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use primacy_config::{CrossSite, GlobalConfig, SynchronousMode};
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind};
@@ -8,6 +9,9 @@ use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind};
 use crate::forecast::Forecast;
 use crate::race::state::Peers;
 use crate::rules::Rule;
+
+/// Time in which a leader replaces a lost standby: see `seal/standbys.rs`.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SiteLoss {
@@ -26,24 +30,12 @@ pub enum Survival {
     },
     Continues {
         leader: MemberName,
-        replacement: Replacement,
+        /// The time without commits. `None` if strict mode holds them until the site returns.
+        wait: Option<Duration>,
         /// A member outside the leader's site is left.
         has_remote_member: bool,
     },
     NoLeader(Obstacle),
-}
-
-/// What happens to the synchronous standbys of a leader that continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replacement {
-    /// Commits wait for no lost member.
-    Unnecessary,
-    /// Another member takes the place of the lost ones.
-    Available,
-    /// The leader continues with fewer synchronous standbys.
-    Missing,
-    /// Strict mode holds the commits until the site returns.
-    Blocked,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,15 +188,20 @@ impl Remains<'_> {
     fn continuation(&self) -> Survival {
         let sync = &self.cluster.sync;
         let needed = sync.standbys.len().saturating_sub(sync.quorum as usize);
-        let replacement = match self.possible_standbys(self.leader) {
-            0 if self.is_strict() => Replacement::Blocked,
-            _ if !self.is_synchronous() || self.voters() >= needed => Replacement::Unnecessary,
-            0 => Replacement::Missing,
-            _ => Replacement::Available,
+        let timeout = self.global.standby_silence_timeout;
+        let possible = self.possible_standbys(self.leader);
+        // The leader may choose each other lost standby, before it finds that one silent too.
+        let further = (self.cluster.members.len() - self.members.len()).saturating_sub(1) as u32;
+        let wait = match possible {
+            0 if self.is_strict() => None,
+            _ if !self.is_synchronous() || self.voters() >= needed => Some(Duration::ZERO),
+            _ if timeout.is_zero() => Some(self.global.ttl),
+            0 => Some(timeout + further * 3 * REPLACEMENT_TIME / 2),
+            _ => Some(REPLACEMENT_TIME + further * REPLACEMENT_TIME / 2),
         };
         Survival::Continues {
             leader: self.leader.name.clone(),
-            replacement,
+            wait,
             has_remote_member: (self.members.iter())
                 .any(|it| it.data.site != self.leader.data.site),
         }

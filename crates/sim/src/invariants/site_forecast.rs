@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::{Machine, Replacement, SiteLoss, Survival};
+use primacy_ha::{Machine, SiteLoss, Survival};
 
 use super::{Invariant, liveness, short_outage};
 use crate::faults;
 use crate::world::{NodeId, World};
 
-/// Maximum time without a commit if `check` promises a few seconds. It includes the pauses of the clients.
+/// Time beyond a prediction. It includes the pauses of the clients.
+const MARGIN: Duration = Duration::from_millis(1500);
+/// Maximum time without a commit if `check` promises a fast failover, as in `short-outage`.
 const FAST: Duration = Duration::from_secs(4);
 /// Time after the lease for the race, the promotion, and the first commit.
 const AFTER_LEASE: Duration = Duration::from_secs(15);
@@ -53,6 +55,8 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
         return;
     };
     let is_fast = global.synchronous_mode != SynchronousMode::Off && !world.plan.without_rewind;
+    // In strict mode, a standby must also follow.
+    let fast = FAST + MARGIN * u32::from(global.synchronous_mode_strict);
     let slow = global.ttl + global.primary_race_backoff + AFTER_LEASE;
     let (limit, leads, commits) = match survival {
         Survival::NoLeader(_) => (slow, false, false),
@@ -61,12 +65,12 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
             blocks_commits,
             ..
         } => (
-            if is_fast && !needs_lease { FAST } else { slow },
+            if is_fast && !needs_lease { fast } else { slow },
             true,
             !blocks_commits,
         ),
-        Survival::Continues { replacement, .. } => {
-            (FAST, true, replacement != Replacement::Blocked)
+        Survival::Continues { wait, .. } => {
+            (wait.map_or(slow, |it| it + MARGIN), true, wait.is_some())
         }
     };
     if lasts <= limit {
@@ -75,8 +79,8 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
     let (lost_at, site, nodes) = (world.now(), site.to_owned(), nodes.to_vec());
     world.hurry_clients();
     world.after(limit, move |world| {
-        if faults::since(world, lost_at).count() > nodes.len() {
-            return world.excused(Invariant::SiteForecast, "a second fault");
+        if faults::since(world, lost_at).count() > nodes.len() || world.stalled_at >= lost_at {
+            return world.excused(Invariant::SiteForecast, "a second fault, or a stalled checkpointer");
         }
         world.judged(Invariant::SiteForecast);
         let leader = world.store.leader.as_ref().map(|it| it.value);

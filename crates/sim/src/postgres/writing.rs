@@ -140,6 +140,7 @@ impl World {
         // The checkpointer is busy with fsync at times.
         let checkpointer = if self.chance(20) {
             self.is_single_fault = false;
+            self.stalled_at = self.now();
             self.millis(100, 8_000)
         } else {
             self.millis(1, 30)
