@@ -100,7 +100,7 @@ pub(super) async fn locales(names: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn host(option: &str, text: &str) -> Result<String, Failure> {
+pub(super) fn host(option: &str, text: &str) -> Result<String, Failure> {
     match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) if !address.is_unspecified() => Ok(address.to_string()),
         Err(_) if is_word(text, "-.") && text.contains(|it: char| it.is_ascii_alphabetic()) => {

@@ -1,8 +1,9 @@
 //! Decides how the other hosts verify the certificate of an adopted server, and which clients' certificates they accept.
 
+use std::net::IpAddr;
 use std::path::Path;
 
-use primacy_net::ServerRoot;
+use primacy_net::{CertificateNames, ServerRoot};
 use primacy_postgres::read_lossy;
 
 use super::survey::Survey;
@@ -10,6 +11,7 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::error::refuse;
 use crate::procedures::setup::invitation::Inheritance;
+use crate::procedures::setup::requirements;
 
 /// The roots of Debian, and of Red Hat.
 const SYSTEM_ROOTS: [&str; 2] = [
@@ -58,9 +60,28 @@ pub(super) fn inheritance(
             own.display()
         );
     };
-    let is_verifiable =
-        survey.major >= VERIFIES_ADDRESSES || address.parse::<std::net::IpAddr>().is_err();
+    let is_verifiable = survey.major >= VERIFIES_ADDRESSES || address.parse::<IpAddr>().is_err();
     inherited.lacks_address = !(root.has_host && is_verifiable);
     inherited.server_root = root.pem;
     Ok(inherited)
+}
+
+/// Returns the names in the server's certificate that may move to other hosts.
+pub(super) fn shared_names(survey: &Survey, address: &str) -> Vec<String> {
+    let names = survey
+        .file("ssl_cert_file")
+        .and_then(|it| CertificateNames::read(&it));
+    let own = nix::unistd::gethostname()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase();
+    let is_own = |name: &String| {
+        name == address
+            || name.parse::<IpAddr>().is_ok_and(|it| it.is_loopback())
+            || [own.split('.').next(), Some("localhost")].contains(&name.split('.').next())
+    };
+    let names = names.into_iter().flat_map(|it| it.names);
+    names
+        .filter(|it| !is_own(it) && requirements::host("client-name", it).is_ok())
+        .collect()
 }

@@ -22,6 +22,7 @@ use crate::procedures::setup::invitation::DEDICATED_ROLES;
 use crate::procedures::setup::keys::Lasting;
 use crate::procedures::setup::layout::Layout;
 use crate::procedures::setup::record::Record;
+use crate::procedures::setup::requirements::CLIENT_NAMES;
 use crate::procedures::setup::{files, first_member, init, requirements};
 use crate::sql::connection::Connection;
 use crate::web::secrets::may_contain_secret;
@@ -82,16 +83,19 @@ impl Preparation {
         cluster.data_dir = Some(data_dir.into());
         cluster.locales = survey.locales.clone();
         cluster.adoption = Some(certificate::inheritance(options, &survey, &address)?);
-        let own_parameters = own_parameters(
-            layout,
-            &survey,
-            cluster.adoption.iter().any(|it| !it.server_root.is_empty()),
-        );
+        let keeps_certificate = cluster.adoption.iter().any(|it| !it.server_root.is_empty());
+        let own_parameters = own_parameters(layout, &survey, keeps_certificate);
         let listen = list(survey.get("listen_addresses"))
             .filter(|it| *it != address)
             .map(String::from)
             .collect();
-        let names = requirements::client_names(options, &Map::new())?;
+        let shared = keeps_certificate.then(|| {
+            (
+                CLIENT_NAMES.into(),
+                json!(certificate::shared_names(&survey, &address)),
+            )
+        });
+        let names = requirements::client_names(options, &Map::from_iter(shared))?;
         let invitation = first_member::invitation(
             options,
             cluster,
@@ -217,6 +221,12 @@ impl Preparation {
                 "The server keeps the certificate {}.{}",
                 survey.get("ssl_cert_file"),
                 limit.unwrap_or_default()
+            ));
+        }
+        if !record.invitation.client_names.is_empty() {
+            lines.push(format!(
+                "Further members and routers get certificates for {}.",
+                record.invitation.client_names.join(", ")
             ));
         }
         if plan::has_archive(survey) {
