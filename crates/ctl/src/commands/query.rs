@@ -46,10 +46,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let superuser = Login::of_role(&context.tree, "superuser", &context.variables);
     let is_named = text("username").is_some() || context.variables.contains_key("PGUSER");
     if context.has_own_authorities() && (!is_named || login.user == superuser.user) {
+        // No database has the name of an adopted cluster's superuser.
+        let database = text("dbname").or_else(|| context.variables.get("PGDATABASE").cloned());
         login = Login::new(
             Some(superuser.user),
             None,
-            text("dbname"),
+            database.or(Some(superuser.database)),
             &context.variables,
         );
         login.tls = superuser.tls;

@@ -183,13 +183,15 @@ fn login(context: &Context) -> Login {
             let authorities = context
                 .section("postgresql")
                 .and_then(|it| it["parameters"]["ssl_ca_file"].as_str());
+            // That file has no root of a server.
+            let authorities = authorities.map(|it| it.replace("/clients.pem", "/all.pem"));
             if let Some(file) = authorities
                 .filter(|_| context.has_own_authorities() && variable("PGSSLMODE").is_none())
             {
                 login.tls = SessionTls::new(
                     |key| match key {
                         "sslmode" => Some("verify-ca".into()),
-                        "sslrootcert" => Some(file.into()),
+                        "sslrootcert" => Some(file.clone()),
                         _ => None,
                     },
                     variable,
