@@ -178,6 +178,15 @@ impl LocalMember {
         )
     }
 
+    /// Makes the agent read its file again.
+    pub(crate) async fn reload(&self) -> Result<(), Failure> {
+        let cluster = self.read().await?;
+        let answer = self
+            .remote
+            .request(self.key(&cluster)?, Method::POST, "reload", None);
+        answer.await.map(drop).map_err(Failure::refused)
+    }
+
     pub(crate) async fn patch_config(&self, patch: Value) -> Result<(), Failure> {
         self.request(
             self.key(&self.read().await?)?,

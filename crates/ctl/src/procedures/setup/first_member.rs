@@ -4,7 +4,6 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::DcsSection;
 use primacy_model::{JournalKind, JournalRecord, State, chain};
-use primacy_net::Method;
 use primacy_raft::RaftNode;
 
 use super::invitation::{Blueprint, Invitation, Role};
@@ -104,14 +103,14 @@ pub(super) async fn start(
     let is_copy = context
         .section("bootstrap")
         .is_some_and(|it| it["dcs"]["standby_cluster"].is_object());
-    let own = progress
+    progress
         .wait((!is_copy).then_some(AGENT_TIMEOUT), async || {
             let cluster = read().await?;
             let leader = cluster.leader_member().filter(|_| {
                 cluster.initialize.system_identifier().is_some() && cluster.config.is_some()
             });
             let leader = leader.filter(|it| it.data.state == Some(State::Running));
-            Ok(Probe::from(leader.cloned().ok_or_else(|| match is_copy {
+            Ok(Probe::from(leader.map(drop).ok_or_else(|| match is_copy {
                 true => format!("{} are here. {hint}", size_of(member.data_dir())),
                 false => format!("{name} does not lead yet. {hint}"),
             })))
@@ -119,11 +118,7 @@ pub(super) async fn start(
         .await?;
     // With that section, a host that has lost its data would create an empty cluster after `store recover`.
     layout.edit_config(|it| config_text::without_bootstrap(it).into())?;
-    (member
-        .remote
-        .request(&own, Method::POST, "reload", None)
-        .await)
-        .map_err(Failure::refused)?;
+    member.reload().await?;
     Ok(Some(member))
 }
 

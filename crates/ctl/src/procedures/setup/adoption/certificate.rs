@@ -1,4 +1,4 @@
-//! Decides how the other hosts verify the certificate of an adopted server, and which clients' certificates they accept.
+//! The certificates of an adopted server: how the other hosts verify its own, and which of its clients' they accept.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -9,10 +9,17 @@ use primacy_postgres::read_lossy;
 use super::survey::Survey;
 use crate::Failure;
 use crate::cli::Options;
+use crate::context::Context;
 use crate::error::refuse;
+use crate::host::LocalMember;
 use crate::procedures::setup::invitation::Inheritance;
+use crate::procedures::setup::layout::Layout;
+use crate::procedures::setup::record::Record;
 use crate::procedures::setup::requirements;
+use crate::procedures::steps::Progress;
 
+/// The settings that name a server's certificate.
+pub(super) const FILES: [&str; 2] = ["ssl_cert_file", "ssl_key_file"];
 /// The roots of Debian, and of Red Hat.
 const SYSTEM_ROOTS: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -84,4 +91,26 @@ pub(super) fn shared_names(survey: &Survey, address: &str) -> Vec<String> {
     names
         .filter(|it| !is_own(it) && requirements::host("client-name", it).is_ok())
         .collect()
+}
+
+/// Makes an adopted server show the cluster's certificate.
+pub(super) async fn give_up(
+    context: &mut Context,
+    layout: &Layout,
+    mut record: Record,
+) -> Result<(), Failure> {
+    let former = record.clone();
+    if let Some(adopted) = &mut record.adopted {
+        adopted
+            .parameters
+            .retain(|name, _| !FILES.contains(&name.as_str()));
+    }
+    layout.update_config(&former, &record, &Progress::of(context))?;
+    layout.load(context)?;
+    LocalMember::of(context)?.reload().await?;
+    record.save(layout, record.stage)?;
+    context.print(format!(
+        "PostgreSQL now shows the cluster's certificate. Clients verify it with {}.",
+        layout.tls.join("all.pem").display()
+    ))
 }

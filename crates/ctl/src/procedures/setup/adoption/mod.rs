@@ -94,6 +94,9 @@ pub(super) async fn run(
     };
     let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
     let Some(before) = record.adopted.as_ref().and_then(|it| it.before.clone()) else {
+        if context.options.is_set("new-certificate") && !context.options.is_set("dry-run") {
+            return certificate::give_up(context, layout, record).await;
+        }
         return context.print(format!(
             "This host is already the member {name} of {scope}. Nothing was changed."
         ));
@@ -110,12 +113,7 @@ pub(super) async fn run(
     let former = record.clone();
     record.adopted.iter_mut().for_each(|it| it.before = None);
     layout.update_config(&former, &record, &progress)?;
-    let cluster = member.read().await?;
-    (member
-        .remote
-        .request(member.key(&cluster)?, Method::POST, "reload", None)
-        .await)
-        .map_err(Failure::refused)?;
+    member.reload().await?;
     record.save(layout, Stage::Finished)?;
     context.print(format!(
         "{name} leads the cluster {scope}, with PostgreSQL {}.",

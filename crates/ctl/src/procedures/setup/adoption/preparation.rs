@@ -223,6 +223,11 @@ impl Preparation {
                 limit.unwrap_or_default()
             ));
         }
+        if survey.get("ssl_cert_file").contains("snakeoil")
+            && cluster.adoption.iter().any(|it| !it.server_root.is_empty())
+        {
+            lines.push("That is Debian's own one. Unless a client verifies it, add --new-certificate: `check` warns while the members differ.".into());
+        }
         if !record.invitation.client_names.is_empty() {
             lines.push(format!(
                 "Further members and routers get certificates for {}.",
@@ -335,9 +340,7 @@ fn own_parameters(
     } else {
         sockets.into()
     };
-    let certificate = ["ssl_cert_file", "ssl_key_file"]
-        .into_iter()
-        .filter(|_| keeps_certificate);
+    let certificate = certificate::FILES.into_iter().filter(|_| keeps_certificate);
     let certificate = certificate.map(|it| (it.into(), survey.get(it).into()));
     certificate
         .chain([("unix_socket_directories".into(), sockets)])
