@@ -39,7 +39,7 @@ deb:
 	@scripts/setup.sh deb
 	@scripts/deb.sh
 
-ARCH ?= amd64
+ARCH ?= amd64 arm64
 dist:
 	@scripts/setup.sh deb rpm debootstrap $(filter arm64,$(ARCH))
 	@set -e; for architecture in $(ARCH); do scripts/dist.sh $$architecture; done
