@@ -138,7 +138,9 @@ fn footer(document: &Map<String, Value>) -> String {
     let members = document.get("members").and_then(Value::as_array);
     let leads =
         |member: &Value| matches!(member["role"].as_str(), Some("leader" | "standby_leader"));
-    let advice = match document.contains_key("has_leader") {
+    let advice = match document.contains_key("has_leader")
+        || members.into_iter().flatten().any(leads)
+    {
         true => {
             "If its WAL has diverged and this persists, run `reinit` for it, which replaces its data"
         }
