@@ -76,6 +76,20 @@ wait_for 60 "check to pass" inside primacy check
 inside psql -c SELECT "host=10.0.0.13 port=5000 user=app password=secret dbname=postgres sslmode=verify-full sslrootcert=/etc/primacy/tls/all.pem"
 inside bash -ec 'systemctl stop two; systemctl disable --now primacy{,-router,-witness,-backup.timer}; rm -r /etc/primacy/* /var/lib/primacy-witness'
 
+say "a server of Debian's service is adopted, and its unit leaves the new process alone"
+inside bash -ec 'pg_createcluster 15 own --start > /dev/null
+systemctl is-active postgresql@15-own
+runuser -u postgres -- psql -qc "CREATE TABLE kept AS SELECT 42"
+primacy init own --adopt --address 10.0.0.11 --force
+postmaster=$(head -n 1 /var/lib/postgresql/15/own/postmaster.pid)
+grep -q primacy.service /proc/$postmaster/cgroup
+systemctl restart postgresql postgresql@15-own
+if systemctl is-active postgresql@15-own; then exit 1; fi
+[[ $(primacy query -c "TABLE kept") == *42* && $(head -n 1 /var/lib/postgresql/15/own/postmaster.pid) == "$postmaster" ]]
+systemctl disable --now primacy primacy-backup.timer
+pg_dropcluster 15 own
+rm -r /etc/primacy/*'
+
 say "a cluster is started: one member by Patroni's names, one by ours"
 # member NUMBER FILE PARTNERS
 member() {
