@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::global_config;
-use crate::operations::pause::is_for_restore;
+use crate::operations::pause::{is_for_restore, rekeyed_leader};
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
 const REPAIR_ROUTER: &str =
@@ -143,6 +143,16 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
     };
     let doubtful =
         |happening: &str, remedy| Some(Incident::new(Writes::Doubtful, happening, remedy));
+    let is_silent = |name: &MemberName| documents.get(name).is_none_or(Option::is_none);
+    if let Some(former) = rekeyed_leader(cluster).filter(|it| is_silent(&it.name))
+        && (cluster.is_unlocked() || cluster.is_led_by(&former.name))
+    {
+        let happening = format!(
+            "the keys are being changed, and the leader {} does not respond with the new ones",
+            former.name
+        );
+        return doubtful(&happening, "Run `primacy join --rekey` for it.");
+    }
     let Some(leader) = cluster.leader_name() else {
         let is_lasting = cluster
             .problems()

@@ -149,7 +149,7 @@ impl Action {
                 super::reinitialize(remote, member, &json!({"force": false})).await
             }
             Operation::Pause | Operation::Resume => {
-                super::pause::set(remote, member, self.operation == Operation::Pause).await
+                super::pause::set(remote, cluster, member, self.operation == Operation::Pause).await
             }
         }
     }

@@ -1,15 +1,24 @@
 //! Pauses or resumes a cluster.
 
-use primacy_model::{Cluster, Member, MemberName};
+use primacy_model::{Cluster, Member, MemberData, MemberName, Version};
 use primacy_net::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Outcome, Status};
 use crate::Remote;
 use crate::http::REQUEST_TIMEOUT;
 
-pub async fn set(remote: &Remote, member: &Member, is_paused: bool) -> Outcome {
-    let patch = json!({"pause": is_paused.then_some(true)});
+/// The key of the configuration in which `rekey` records the leader, until the pause ends. Agents ignore it.
+const REKEY: &str = "x-primacy-rekey";
+
+pub async fn set(remote: &Remote, cluster: &Cluster, member: &Member, is_paused: bool) -> Outcome {
+    let mut patch = json!({"pause": is_paused.then_some(true)});
+    if !is_paused && rekeyed_leader(cluster).is_some() {
+        if let Err(reason) = require_resumable(remote, cluster).await {
+            return Outcome::new(Status::Refused, reason);
+        }
+        patch[REKEY] = Value::Null;
+    }
     match Outcome::of(
         remote
             .members
@@ -32,6 +41,47 @@ pub async fn set(remote: &Remote, member: &Member, is_paused: bool) -> Outcome {
         },
         other => other,
     }
+}
+
+/// Returns the patch that records the leader at the beginning of a change of keys.
+pub fn before_rekey(leader: &Member) -> Value {
+    json!({REKEY: {"leader": leader.name, "api_url": leader.data.api_url}})
+}
+
+/// Returns the member that led when the keys began to change, while the pause lasts.
+pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
+    let record = cluster
+        .config
+        .as_ref()?
+        .value
+        .get(REKEY)
+        .filter(|_| crate::global_config(cluster).pause)?;
+    Some(Member {
+        name: record["leader"].as_str()?.into(),
+        version: Version(0),
+        session: None,
+        data: MemberData {
+            api_url: record["api_url"].as_str().map(Into::into),
+            ..MemberData::default()
+        },
+    })
+}
+
+/// Fails while the leader lacks the new keys. It would not learn of the end of the pause, and would stay a primary beside the next one.
+pub async fn require_resumable(remote: &Remote, cluster: &Cluster) -> Result<(), String> {
+    // Only an operator chooses another leader in a pause.
+    let former =
+        rekeyed_leader(cluster).filter(|it| cluster.is_unlocked() || cluster.is_led_by(&it.name));
+    let Some(former) = former else {
+        return Ok(());
+    };
+    let name = &former.name;
+    (remote.get(&former, "liveness", REQUEST_TIMEOUT).await.map(drop)).map_err(|_| {
+        format!(
+            "{name} led before `primacy rekey`, and does not respond with the new keys. It may still accept writes. Run `join --rekey` for it. \
+             If it is lost, make sure that its PostgreSQL has stopped, and run `primacy failover` first"
+        )
+    })
 }
 
 /// Returns the members whose agents have not published the pause. A key without a lease is a copy from another store, and has no agent.
@@ -58,7 +108,7 @@ pub fn is_for_restore(cluster: &Cluster) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use primacy_model::{MemberData, Session, Version};
+    use primacy_model::Session;
 
     use super::*;
 

@@ -1,3 +1,4 @@
+use primacy_client::operations::pause::require_resumable;
 use primacy_client::{Remote, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationState};
@@ -18,6 +19,10 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     }
     if pause {
         warn_before_maintenance(context, &remote, &cluster).await;
+    } else {
+        require_resumable(&remote, &cluster)
+            .await
+            .map_err(Failure::Refused)?;
     }
     let wait = context.options.is_set("wait");
     set(context, &remote, &target, &cluster, pause, wait).await?;

@@ -23,7 +23,7 @@ pub(crate) async fn set(
     let verb = if pause { "pause" } else { "resume" };
 
     for member in leader_first(cluster) {
-        let answer = operations::pause::set(remote, &member, pause).await;
+        let answer = operations::pause::set(remote, cluster, &member, pause).await;
         match answer.code {
             _ if answer.status == Status::Done => {
                 let mut late = None;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use primacy_client::global_config;
+use primacy_client::operations::pause;
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
 
@@ -25,7 +27,7 @@ Now run `primacy invite --address HOST | ssh HOST primacy join --rekey` from thi
 1. for the other standbys, and with --witness for witnesses;
 2. for the leader;
 3. at once, with --router for the routers. Their clients wait from step 2 until then.
-Then run `primacy resume` if the cluster is paused.";
+When `primacy list` shows the leader again, run `primacy resume`.";
 const SAME_ROOT: &str = "Applications keep their all.pem. If a member's keys were stolen, they also need the new root of `primacy rekey --compromised`.";
 const NEW_ROOT: &str = "\
 Give the applications the new all.pem.
@@ -104,7 +106,8 @@ async fn require_standby(
     record: &mut Record,
 ) -> Result<Option<Cluster>, Failure> {
     require_pause(context, layout).await?;
-    let Ok(cluster) = LocalMember::of(context)?.read().await else {
+    let member = LocalMember::of(context)?;
+    let Ok(cluster) = member.read().await else {
         return Ok(None);
     };
     if cluster.is_led_by(&record.name) && cluster.members.len() > 1 {
@@ -117,6 +120,12 @@ async fn require_standby(
         .iter()
         .filter_map(|it| Some(it.data.connection()?.host));
     record.invitation.contacts = hosts.collect();
+    if let Some(leader) = cluster
+        .leader_member()
+        .filter(|_| global_config(&cluster).pause)
+    {
+        member.patch_config(pause::before_rekey(leader)).await?;
+    }
     Ok(Some(cluster))
 }
 
