@@ -343,6 +343,12 @@ fn own_parameters(
     let certificate = certificate::FILES.into_iter().filter(|_| keeps_certificate);
     let certificate = certificate.map(|it| (it.into(), survey.get(it).into()));
     certificate
+        // Debian's tools judge by this file. Without it, `pg_dropcluster` would delete the data of the running server.
+        .chain(
+            survey
+                .file("external_pid_file")
+                .map(|it| ("external_pid_file".into(), it.display().to_string())),
+        )
         .chain([("unix_socket_directories".into(), sockets)])
         .collect()
 }
