@@ -12,7 +12,9 @@ use super::pass::Pass;
 use super::second_site::SecondSite;
 use crate::Failure;
 
-pub(super) const DEDICATED_ROLES: [&str; 3] = ["primacy", "primacy_replicator", "primacy_router"];
+/// None has the name of the system user `primacy`, which a rule with `peer` would admit.
+pub(super) const DEDICATED_ROLES: [&str; 3] =
+    ["primacy_admin", "primacy_replicator", "primacy_router"];
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
