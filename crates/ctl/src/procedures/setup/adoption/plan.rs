@@ -104,6 +104,10 @@ pub(super) fn require_adoptable(survey: &Survey) -> Result<(), Failure> {
             "with {name}, PostgreSQL would refuse the certificates of the members. Use hand-written files for this server"
         );
     }
+    // `ssl_ciphers` applies only to the earlier versions, and may exclude the cluster's certificates.
+    if !["", "TLSv1.3"].contains(&survey.get("ssl_max_protocol_version")) {
+        refuse!("the members need TLS 1.3. Reset ssl_max_protocol_version");
+    }
     Ok(())
 }
 

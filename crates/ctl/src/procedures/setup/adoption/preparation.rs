@@ -228,6 +228,9 @@ impl Preparation {
         {
             lines.push("That is Debian's own one. Unless a client verifies it, add --new-certificate: `check` warns while the members differ.".into());
         }
+        if survey.get("ssl") != "on" || survey.get("ssl_ca_file").is_empty() {
+            lines.push("The server will ask clients for a certificate. A client that offers one of another authority is refused, also with a password.".into());
+        }
         if !record.invitation.client_names.is_empty() {
             lines.push(format!(
                 "Further members and routers get certificates for {}.",
