@@ -304,11 +304,20 @@ pub(super) fn addresses(site: &Snapshot) -> Result<Vec<(String, u16)>, String> {
         .collect()
 }
 
-/// Returns the slot on the target for the source. Sites may have the same scope, but their members have different names.
+/// Returns the slot on the target for the source. If the target's own slot is named after its cluster, as `invite` does, so is this one.
+/// Otherwise it has the name of a member, because sites may have the same scope.
 pub(super) fn slot_for(source: &Snapshot, target: &Snapshot) -> Option<String> {
-    let first = source.statuses.keys().next()?;
-    (source.global.use_slots && target.global.use_slots)
-        .then(|| slot_name(&format!("site_{first}")))
+    let slot = |name: &str| slot_name(&format!("site_{name}"));
+    let present = target
+        .global
+        .standby_cluster
+        .as_ref()
+        .and_then(|it| it.primary_slot_name.as_ref());
+    let name = match present == Some(&slot(&target.name)) {
+        true => source.name.as_str(),
+        false => source.statuses.keys().next()?,
+    };
+    (source.global.use_slots && target.global.use_slots).then(|| slot(name))
 }
 
 fn stored(site: &Snapshot) -> Result<(Map, Version), String> {
