@@ -111,7 +111,13 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             // Another site admits this certificate, and no superuser of this one.
             tree["postgresql"]["authentication"]["rewind"] = login(replicator, &replication);
         }
-        for (name, value) in record.adopted.iter().flat_map(|it| &it.parameters) {
+        // Other hosts can verify the former certificate only while they have its root.
+        let has_root = cluster
+            .adoption
+            .as_ref()
+            .is_some_and(|it| !it.server_root.is_empty());
+        let own = record.adopted.iter().flat_map(|it| &it.parameters);
+        for (name, value) in own.filter(|(name, _)| has_root || !name.starts_with("ssl_")) {
             tree["postgresql"]["parameters"][name] = json!(value);
         }
         if let Some(directory) = &record.bin_dir {

@@ -181,14 +181,20 @@ impl Layout {
         })
     }
 
-    /// Makes a file of release 0.3.0 name the lasting keys, if the cluster has them now.
-    pub(super) fn use_lasting_keys(
+    /// Makes the file fit the keys after a `rekey`, which may have added the lasting keys, or ended the use of an adopted certificate.
+    pub(super) fn adapt_config_to_keys(
         &self,
         record: &Record,
         progress: &Progress,
     ) -> Result<(), Failure> {
         let mut former = record.clone();
-        former.invitation.keys.server = None;
+        match &mut former.invitation.cluster.adoption {
+            None => former.invitation.keys.server = None,
+            Some(inherited) if inherited.server_root.is_empty() => {
+                (inherited.server_root, inherited.lacks_address) = ("any".into(), true)
+            }
+            Some(_) => {}
+        }
         self.update_config(&former, record, progress)
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     if record.stage == Stage::New {
         layout.prepare(&mut record)?;
         if layout.config().exists() {
-            layout.use_lasting_keys(&record, &progress)?;
+            layout.adapt_config_to_keys(&record, &progress)?;
         }
     }
     if !layout.config().exists() {

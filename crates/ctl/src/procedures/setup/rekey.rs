@@ -168,11 +168,15 @@ fn issue(
     lasting: Option<Lasting>,
 ) -> Result<(), Failure> {
     let Invitation {
+        cluster,
         keys,
         address,
         client_names,
         ..
     } = &mut record.invitation;
+    if let Some(inherited) = cluster.adoption.as_mut().filter(|_| record.has_new_root) {
+        (inherited.server_root, inherited.lacks_address) = (String::new(), false);
+    }
     *client_names = requirements::client_names(
         &context.options,
         &cached_settings(LocalMember::of(context)?.data_dir()),
@@ -219,7 +223,7 @@ pub(super) async fn install(
         layout.systemctl(&["stop"]).await?;
     }
     layout.write_keys(&record.invitation)?;
-    layout.use_lasting_keys(record, &Progress::of(context))?;
+    layout.adapt_config_to_keys(record, &Progress::of(context))?;
     layout.load(context)?;
     if layout.role == Role::Member {
         renew_sessions(context, &record.invitation).await?;
