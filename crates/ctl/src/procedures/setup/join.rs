@@ -54,6 +54,11 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     match record.stage {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
         Stage::Finished => {
+            if context.options.text("site").is_some() && layout.role != Role::Router {
+                layout.load(context)?;
+                let cluster = context.connect()?.read(&context.target()?).await?;
+                votes::settle(context, &record, &cluster).await?;
+            }
             return context.print(
                 "This host has joined before. Its contacts, names, and backup files are up to date.",
             );

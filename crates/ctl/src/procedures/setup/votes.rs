@@ -7,7 +7,7 @@ use primacy_model::Cluster;
 use primacy_raft::MemberChange;
 use tokio::time::Instant;
 
-use super::invitation::endpoint;
+use super::invitation::{Role, endpoint};
 use super::record::Record;
 use crate::Failure;
 use crate::context::Context;
@@ -72,6 +72,9 @@ pub(super) async fn settle(
         .filter(|_| !all.contains(&&own))
     {
         progress.step(format!("{0} has a vote, and does not respond. If it is lost, run `primacy store members remove {0}`, then `primacy store members add {own}`.", silent.address));
+    }
+    if record.invitation.role == Role::Witness && all.len() >= VOTES && !all.contains(&&own) {
+        progress.step("This witness has no vote. It gets one if another site has two, and --site names a new one.");
     }
     Ok(all.len() >= VOTES)
 }
