@@ -59,6 +59,11 @@ pub(super) async fn install(
         // The service may have failed again and again without its address.
         let _ = layout.systemctl(&["reset-failed"]).await;
     }
+    let is_local = |address: &str| std::net::TcpListener::bind((address, 0)).is_ok();
+    if layout.role == Role::Member && former.parse::<std::net::IpAddr>().is_ok() && is_local(former)
+    {
+        Progress::of(context).step(format!("This host still has {former}, and its connections may use it. Stop {} while you remove that address.", layout.unit()));
+    }
     record.save(layout, Stage::Installed)?;
     Ok(record)
 }

@@ -74,6 +74,12 @@ pub(super) async fn refreshed(
             &progress,
         )?;
     }
+    let keeps_certificate = (record.adopted.iter())
+        .any(|it| it.parameters.contains_key("ssl_cert_file"))
+        && (record.invitation.cluster.adoption.iter()).any(|it| !it.server_root.is_empty());
+    if has_new_name && keeps_certificate {
+        context.print("PostgreSQL still shows the certificate from before the adoption, without the new names. `primacy init --adopt --new-certificate` replaces it.")?;
+    }
     // The record is saved last, so that the next attempt repeats an interrupted reload.
     if former.stage > Stage::New && has_same_keys && (has_new_name || record.site != former.site) {
         layout.write_keys(&record.invitation)?;
