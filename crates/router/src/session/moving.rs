@@ -25,6 +25,8 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time for which an idle session tries to log in. It then waits for its next request.
 const IDLE_LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// PostgreSQL 14 and later report this setting. After a promotion, they correct it with the first response.
+const IN_HOT_STANDBY: &[u8] = b"in_hot_standby";
 
 impl Session {
     /// Returns a server session with the same state.
@@ -161,6 +163,14 @@ impl Session {
         }
         (state.is_active, state.awaits_id) = (false, false);
         let parameters = conversation.parameters;
+        // A client looks for the primary only when it connects, so it would never find the other site.
+        if self.port == Port::Primary
+            && state.parameters.get(IN_HOT_STANDBY) == Some(b"off")
+            && parameters.get(IN_HOT_STANDBY) == Some(b"on")
+        {
+            let why = "the cluster has become a standby cluster, and accepts no writes";
+            return Err(Halt::End(End::immovable(&place, "demoted", why)));
+        }
         state
             .parameters
             .update(parameters, self.responses.outgoing.queue());
