@@ -289,13 +289,20 @@ impl Core {
 
     /// Forwards the request to the first of these members that can handle it.
     async fn ask_first(&self, others: &[String], request: &Request, deadline: Instant) -> Reply {
-        let mut last = self.no_leader();
+        let (mut last, mut denials) = (self.no_leader(), 0);
         for other in others {
             last = match self.peers.ask(other, Lane::Calls, request, deadline).await {
                 Ok(Reply::Unavailable { reason }) => unavailable(reason),
                 Ok(reply) => return reply,
                 Err(AskError::Lost(reason)) => return Reply::Lost { reason },
-                Err(AskError::Denied(reason)) if request.level() > 0 => return refused(reason),
+                // One denial may come from the former address of a member.
+                Err(AskError::Denied(reason)) if request.level() > 0 => {
+                    denials += 1;
+                    if denials == others.len() {
+                        return refused(reason);
+                    }
+                    unavailable(reason)
+                }
                 Err(error) => unavailable(error),
             };
         }
