@@ -431,7 +431,7 @@ mod tests {
             (
                 "failover",
                 r#"{"member":"b"}"#,
-                json!({"leader": null, "member": "b", "scheduled_at": null}),
+                json!({"leader": null, "member": "b", "site": null, "scheduled_at": null}),
             ),
         ] {
             let slot = Slot::of(key).unwrap();
