@@ -332,7 +332,7 @@ server_test!(watching, refused_logins_are_known_before_they_matter, {
         .await
         .unwrap();
     standby.start(Some(&primary)).await;
-    // Each call begins with a test of all logins.
+    // Each call begins with a test of all logins. Its end would drop the session of a query in flight, so both run to the end.
     let probe = || {
         let server = standby.server.clone();
         tokio::spawn(async move { server.probe(|| {}).await })
@@ -346,28 +346,28 @@ server_test!(watching, refused_logins_are_known_before_they_matter, {
             .unwrap()
             .stdout
     };
-    let probing = probe();
+    let first = probe();
     let seen = standby
         .until("a spare session", |_| sessions() == b"2\n")
         .await;
     assert_eq!(seen.probes.refused_logins, Default::default());
-    probing.abort();
     primary.sql(
         "ALTER ROLE boss PASSWORD 'changed'; ALTER ROLE rep VALID UNTIL '2020-01-01'; \
          ALTER ROLE rewinder NOLOGIN",
     );
-    let probing = probe();
+    let second = probe();
     let seen = standby
         .until("three refused logins", |seen| {
             let logins = seen.probes.refused_logins.all();
             logins.iter().all(|(_, reason)| reason.is_some())
         })
         .await;
-    probing.abort();
     assert!(seen.wal.is_some(), "the open session works");
     standby.server.checkpoint(soon()).await.unwrap();
     standby.server.promote(soon()).await.unwrap();
     standby.until_primary().await;
+    first.abort();
+    second.abort();
 });
 
 server_test!(watching, an_archiver_at_work_is_no_client, {
