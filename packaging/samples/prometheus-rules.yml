@@ -36,6 +36,11 @@ groups:
       and on (scope, name) primacy_problem{id=~"credentials.expir(ing|ed)", severity="warning"}
     labels: {severity: critical}
     annotations: {summary: '{{ $labels.credential }} of {{ $labels.name }} in {{ $labels.scope }} has expired, or expires within three days'}
+  # It also fires after a switchover.
+  - alert: FailoverHappened
+    expr: patroni_primary == 1 and max_over_time(patroni_replica[15m]) == 1
+    labels: {severity: warning}
+    annotations: {summary: '{{ $labels.name }} has become the primary of {{ $labels.scope }}; `primacy why` prints the reason'}
   - alert: ClusterHasNoPrimary
     expr: sum by (scope) (patroni_primary) + sum by (scope) (patroni_standby_leader) == 0
     for: 1m
