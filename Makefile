@@ -24,6 +24,7 @@ help:
 	@echo
 	@echo 'make fmt, lint     format the code; check formatting and lints'
 	@echo 'make docs          write the generated pages of the manual'
+	@echo 'make book          the manual with a search, in target/book'
 	@echo
 	@echo 'docs/develop/testing.md describes the other targets.'
 
@@ -136,6 +137,10 @@ bench:
 docs:
 	@scripts/setup.sh tests
 	PRIMACY_WRITE_DOCS=1 $(NEXTEST) --test config --test ha --test model --bin primacy
+
+.PHONY: book
+book:
+	@scripts/book.py
 
 fmt:
 	$(CARGO) fmt --all

@@ -58,6 +58,7 @@ verify() {
     for name in primacy patroni patronictl; do
         cmp archive/bin/primacy "$1/bin/$name"
     done
+    [[ -s $1/share/doc/primacy/manual/docs/operate/adopt.md ]] || fail "$1 lacks the manual"
     for project in tokio aws-lc-sys fiat-crypto PyYAML; do
         grep -q "$project" "$1/share/doc/primacy/THIRD-PARTY-LICENSES" || fail "$1 lacks the license of $project"
     done
