@@ -1,10 +1,14 @@
 //! PostgreSQL's parameters: which values reach the server, and the order of restarts for those that size shared memory.
 
 use anyhow::{Result, ensure};
-use primacy_config::parameters::{Managed, is_enforced, is_recovery_parameter, server_parameters};
+use primacy_config::parameters::{
+    Managed, is_enforced, is_recovery_parameter, server_parameters, unlisted,
+};
 use primacy_config::{Effective, TimingLimits};
+use primacy_postgres::{Server, Settings};
 use primacy_testkit::{StoreKind, TestCluster, programs, sql, wait_until};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 const PARAMETER: &str = "max_connections";
 
@@ -142,19 +146,12 @@ mod quick {
             .iter()
             .filter(|(name, _)| !is_enforced(name) && !is_recovery_parameter(name));
 
-        // Minor releases add parameters that have no rule yet. The agent keeps those that the server lists.
-        let described =
-            std::process::Command::new(programs::postgresql_bin_dir()?.join("postgres"))
-                .arg("--describe-config")
-                .output()?;
-        let known: Vec<String> = String::from_utf8(described.stdout)?
-            .lines()
-            .filter_map(|line| Some(line.split_once('\t')?.0.to_owned()))
-            .collect();
-        let managed = Managed {
-            known_to_server: Some(&known),
-            ..Managed::default()
-        };
+        // Minor releases add parameters that have no rule yet. The agent asks the server about them.
+        let mut own = Settings::new("", "", cluster.agents[0].data_dir());
+        own.bin_dir = Some(programs::postgresql_bin_dir()?);
+        let server = Server::new(own);
+        let deadline = || Instant::now() + cluster.timing.recovery();
+        let known = server.known_parameters(deadline()).await?;
 
         let longest = settings.clone().map(|(_, values)| values.len()).max();
         for round in 0..longest.unwrap_or_default() {
@@ -176,6 +173,15 @@ mod quick {
             });
             let effective =
                 Effective::build(&member, &serde_json::Map::new(), TimingLimits::PATRONI)?;
+            let unlisted = unlisted(&effective, version, &known);
+            let accepted = server
+                .accepted_parameters(&unlisted, version, deadline())
+                .await?;
+            let managed = Managed {
+                known_to_server: Some(&known),
+                accepted_by_server: &accepted,
+                ..Managed::default()
+            };
             let written = server_parameters(&effective, version, None, &managed);
             for (name, value) in &given {
                 ensure!(
@@ -248,6 +254,43 @@ async fn a_setting_without_an_effect_is_a_problem_while_it_exists() -> Result<()
     ensure!(cluster.agents[0].log().contains(logged));
     crate::synchrony::configure(&cluster, 0, mistakes(json!(false), Value::Null)).await?;
     wait_listed(&[]).await?;
+    cluster.pass();
+    Ok(())
+}
+
+/// `sort_mem`, a former name of `work_mem`, stands for a parameter of a future minor release: it has no rule, and no version lists it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_server_decides_on_a_parameter_without_a_rule() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded)
+        .members(1)
+        .dynamic("synchronous_mode", false.into())
+        .merge_dynamic("postgresql", &json!({"parameters": {"sort_mem": "5MB"}}))
+        .start()
+        .await?;
+    let agent = &cluster.agents[0];
+    let shows = async |expected: &str| {
+        let value = sql::text(agent.postgres_port, "show work_mem").await?;
+        ensure!(value == expected, "work_mem is {value}");
+        Ok(())
+    };
+    shows("5MB").await?;
+    // A mistyped or read-only name would block the reload, and an invalid value the restart.
+    for (value, expected) in [("6MB", "6MB"), ("it's much", "4MB")] {
+        ensure!(!agent.log().contains("unexpected parameter=sort_mem"));
+        let parameters =
+            json!({"sort_mem": value, "sort_men": 1, "server_version": 1, "include": "/dev/null"});
+        let change = json!({"postgresql": {"parameters": parameters}});
+        crate::synchrony::configure(&cluster, 0, change).await?;
+        wait_until(expected, cluster.timing.recovery(), async || {
+            shows(expected).await
+        })
+        .await?;
+    }
+    restart(&cluster, 0).await?;
+    for name in ["sort_mem", "sort_men", "server_version", "include"] {
+        let warning = format!("Removing unexpected parameter={name}");
+        ensure!(agent.log().contains(&warning), "no {warning:?}");
+    }
     cluster.pass();
     Ok(())
 }

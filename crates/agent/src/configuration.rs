@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use primacy_config::parameters::Managed;
+use primacy_config::parameters::{Managed, unlisted};
 use primacy_config::problems::ignored_bootstrap_values;
 use primacy_config::{ConfigError, Effective, Environment, TimingLimits, Warning, layers};
 use primacy_model::{PendingRestartReasons, Role, json_line};
@@ -14,6 +14,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::unlisted::ParameterTrial;
 use crate::{pending_restarts, settings};
 
 /// The sources of the configuration, and its current values.
@@ -26,6 +27,7 @@ pub(crate) struct Configuration {
     limits: TimingLimits,
     /// Parameters that the installed server knows.
     known: Option<Vec<String>>,
+    pub(crate) trial: ParameterTrial,
     umask: u32,
     /// The last logged warnings about server settings. The settings are rebuilt often, and the warnings must not repeat.
     logged_warnings: Mutex<Vec<Warning>>,
@@ -63,6 +65,7 @@ impl Configuration {
             effective,
             limits,
             known: None,
+            trial: ParameterTrial::default(),
             umask,
             logged_warnings: Mutex::default(),
         })
@@ -100,6 +103,13 @@ impl Configuration {
     /// Sets the parameters that the installed server supports. They are passed on even if Primacy has no validation rule for them.
     pub(crate) fn know(&mut self, parameters: Vec<String>) {
         self.known = Some(parameters);
+    }
+
+    /// Returns the trial that must replace [`Self::trial`] before the server's settings are complete.
+    pub(crate) fn due_trial(&self, version: u32) -> Option<ParameterTrial> {
+        let listed = self.known.as_deref().unwrap_or_default();
+        self.trial
+            .next(version, unlisted(&self.effective, version, listed))
     }
 
     /// Applies a dynamic configuration from the store. Keeps the previous one on error.
@@ -157,11 +167,12 @@ impl Configuration {
     ) -> Settings {
         let managed = Managed {
             known_to_server: self.known.as_deref(),
+            accepted_by_server: self.trial.accepted(version.unwrap_or_default()),
             ..managed
         };
         let (settings, warnings) =
             settings::server(&self.effective, version, role, &managed, self.umask);
-        if version.is_some() {
+        if version.is_some_and(|it| self.due_trial(it).is_none()) {
             let mut logged_warnings = self.logged_warnings.lock();
             for warning in warnings
                 .iter()

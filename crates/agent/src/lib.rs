@@ -39,6 +39,7 @@ pub mod store_keys;
 mod stores;
 mod supervisor;
 mod transient;
+mod unlisted;
 mod upgrade;
 mod upstream;
 mod watchdog;

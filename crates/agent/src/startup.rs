@@ -125,6 +125,9 @@ async fn check_host(configuration: &mut Configuration) -> anyhow::Result<(Server
         tracing::warn!("{}", primacy_model::chain(&error));
     }
     configuration.know(known?);
+    if let Some(trial) = configuration.due_trial(version) {
+        configuration.trial = trial.run(&server).await;
+    }
     server.replace_settings(configuration.server_settings(
         Some(version),
         Role::Uninitialized,

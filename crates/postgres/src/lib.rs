@@ -66,6 +66,7 @@ mod transient;
 mod trial_start;
 mod trials;
 mod unfinished;
+mod unlisted;
 mod upgrade;
 mod version;
 mod wal;

@@ -27,7 +27,7 @@ impl Server {
         Ok(major * 10_000 + parse_minor(&output.stdout, major))
     }
 
-    /// Names of all parameters that the installed server knows (`postgres --describe-config`).
+    /// Names of the parameters that `postgres --describe-config` lists. See [`Server::accepted_parameters`] for the others.
     pub async fn known_parameters(&self, deadline: Instant) -> Result<Vec<String>, Error> {
         self.select_programs_of_data(deadline).await?;
         self.describe_parameters(deadline).await

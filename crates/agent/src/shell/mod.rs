@@ -24,6 +24,7 @@ use primacy_net::HttpClient;
 use primacy_postgres::{Callback, CallbackRunner, Server, postmaster_death};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -46,6 +47,7 @@ use crate::routers::Routers;
 use crate::silent_standbys::SharedStandbys;
 use crate::store_keys::StoreKeys;
 use crate::supervisor::SystemdNotifier;
+use crate::unlisted::ParameterTrial;
 use crate::upgrade::{FoundPrograms, Upgrader};
 use crate::watchdog::WatchdogThread;
 use crate::{clock, pending_restarts, pulse, reconfigure, settings, silent_standbys};
@@ -103,6 +105,8 @@ struct LocalServer {
     /// The channel for the programs of another major version.
     programs: mpsc::UnboundedSender<FoundPrograms>,
     found_programs: mpsc::UnboundedReceiver<FoundPrograms>,
+    /// At most one runs.
+    trials: JoinSet<ParameterTrial>,
 }
 
 /// The mechanisms that stop a primary whose lease has expired.
@@ -289,6 +293,7 @@ impl Shell {
                 upgrader: parts.upgrader,
                 programs,
                 found_programs,
+                trials: JoinSet::new(),
             },
             guards: Guards {
                 fencing: parts.fencing,
@@ -365,6 +370,7 @@ impl Shell {
                 () = clock::until(wake) => Some(Event::Tick),
                 Some(tree) = self.reloads.receiver.recv() => { self.take_reread(tree); None }
                 Some(found) = self.postgres.found_programs.recv() => { self.take_programs(found); None }
+                Some(Ok(trial)) = self.postgres.trials.join_next() => { self.take_trial(trial); None }
                 () = clock::until(ping) => { self.outputs.supervisor.tick(self.is_on_time()); None }
                 _ = signals.terminate.recv() => Some(Event::Terminate),
                 _ = signals.interrupt.recv() => Some(Event::Terminate),
@@ -484,6 +490,8 @@ impl Shell {
     fn record_observation(&mut self, observation: &Observation) {
         self.observations.last = Arc::new(observation.clone());
         if let Some(wal) = &observation.wal {
+            // Another minor release may have other parameters.
+            self.postgres.pending.parameters |= self.postgres.version != wal.server_version;
             self.postgres.version = wal.server_version;
         }
         if let Process::Running(identity) = observation.process {

@@ -12,6 +12,7 @@ use primacy_model::{Process, Role, chain};
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
 use crate::failing_steps::{Attempt, StepKind};
+use crate::unlisted::ParameterTrial;
 use crate::upgrade::FoundPrograms;
 use crate::{reconfigure, settings};
 
@@ -62,6 +63,27 @@ impl Shell {
         let _ = found.applied.send(());
     }
 
+    /// Asks PostgreSQL about unlisted parameters, if that is due.
+    fn begin_trial(&mut self) {
+        if self.postgres.trials.is_empty()
+            && let Some(trial) = self.configuration.due_trial(self.postgres.version)
+        {
+            let server = self.postgres.server.clone();
+            self.postgres
+                .trials
+                .spawn(async move { trial.run(&server).await });
+        }
+    }
+
+    pub(super) fn take_trial(&mut self, trial: ParameterTrial) {
+        self.configuration.trial = trial;
+        self.postgres.pending.parameters = true;
+        // A job has settings for the role in which it starts the server.
+        if self.machine.memory().store_seen && self.machine.job().is_none() {
+            self.apply_configuration();
+        }
+    }
+
     /// SIGHUP, `POST /reload`: the local configuration is read again, on a thread that may hang.
     pub(super) fn reload(&self) {
         self.outputs.supervisor.reloading();
@@ -73,6 +95,7 @@ impl Shell {
     /// The files of PostgreSQL are written also when nothing changed.
     pub(super) fn take_reread(&mut self, tree: Reread) {
         self.failures.copy = None;
+        self.configuration.trial.expire();
         self.reconfigured(tree);
         self.outputs.supervisor.reloaded();
     }
@@ -123,6 +146,7 @@ impl Shell {
             );
             return;
         }
+        self.begin_trial();
         self.postgres.pending.machine |= before != self.machine_settings();
         // The next step may already write the recovery settings, or repeat a failed rewind with them.
         let (settings, in_use) = (self.settings(None), self.postgres.server.settings());
@@ -187,7 +211,8 @@ impl Shell {
         let running = self.observations.last.wal.is_some();
         let initialized =
             self.observations.last.data_directory == primacy_model::DataDirectory::Valid;
-        if self.machine.job().is_some() || !initialized {
+        self.begin_trial();
+        if self.machine.job().is_some() || !initialized || !self.postgres.trials.is_empty() {
             return;
         }
         self.postgres.pending.parameters = !running;

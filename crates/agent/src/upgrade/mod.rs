@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use primacy_config::parameters::Managed;
+use primacy_config::parameters::{Managed, unlisted};
 use primacy_config::scalar::patch;
 use primacy_config::{Effective, TimingLimits, Warning};
 use primacy_ha::{JobProgress, UpgradeJob, UpgradeTask};
@@ -168,7 +168,13 @@ impl Upgrader {
             true => Role::Primary,
             false => Role::Replica,
         };
+        let unlisted = unlisted(&effective, programs.release, &programs.known_parameters);
+        let accepted = self
+            .server
+            .accepted_parameters(&unlisted, programs.release, within(QUICK_TIMEOUT))
+            .await?;
         let managed = Managed {
+            accepted_by_server: &accepted,
             known_to_server: Some(&programs.known_parameters),
             ..Managed::default()
         };

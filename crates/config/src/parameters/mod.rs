@@ -11,7 +11,7 @@ use itertools::Itertools;
 use primacy_model::Role;
 
 pub use self::ignored::Installed;
-use self::rules::Table;
+use self::rules::{Table, Validation};
 pub use self::values::is_recovery_parameter;
 use self::values::validated;
 use crate::command_line::{self, ENFORCED};
@@ -26,8 +26,44 @@ pub struct Managed<'a> {
     pub synchronous_standby_names: Option<&'a str>,
     /// `hot_standby_feedback` must be on, for logical slots.
     pub force_hot_standby_feedback: bool,
-    /// The parameters that `postgres --describe-config` lists. Parameters unknown to both the server and the rule table are omitted.
+    /// The parameters that `postgres --describe-config` lists.
     pub known_to_server: Option<&'a [String]>,
+    /// Those of the [`unlisted`] names and values that the server has accepted. The others are omitted.
+    pub accepted_by_server: &'a [(String, String)],
+}
+
+/// Returns the configured names and values, of all roles, that have no rule and are not `listed` by `postgres --describe-config`.
+/// Only the server can tell a mistake from a parameter that a minor release has added.
+pub fn unlisted(
+    effective: &Effective,
+    server_version: u32,
+    listed: &[String],
+) -> Vec<(String, String)> {
+    let section = &effective.local.postgresql;
+    let roles = [
+        &section.on_primary,
+        &section.on_replica,
+        &section.on_standby_leader,
+    ];
+    let of_roles = roles.into_iter().flat_map(|it| it.parameters.iter());
+    let all = section.parameters.iter().chain(of_roles);
+    all.filter(|(name, value)| {
+        !value.is_null()
+            && !is_listed(name, listed)
+            && !is_enforced(name)
+            && !is_recovery_parameter(name)
+            && matches!(
+                Table::ordinary().validate(name, value, server_version),
+                Validation::Unknown
+            )
+    })
+    .map(|(name, value)| (name.to_owned(), python_str(value)))
+    .collect()
+}
+
+/// PostgreSQL accepts any name with a dot, which is an extension's.
+fn is_listed(name: &str, listed: &[String]) -> bool {
+    name.contains('.') || listed.iter().any(|it| it.eq_ignore_ascii_case(name))
 }
 
 /// Parameters ready to be written.
@@ -121,8 +157,10 @@ pub fn server_parameters(
         .filter(|(name, _)| !Table::recovery().contains(name))
     {
         let known = |name: &str| {
-            let listed = managed.known_to_server.unwrap_or_default();
-            name.contains('.') || listed.iter().any(|known| known.eq_ignore_ascii_case(name))
+            let mut accepted = managed.accepted_by_server.iter();
+            is_listed(name, managed.known_to_server.unwrap_or_default())
+                || accepted
+                    .any(|(it, text)| it.eq_ignore_ascii_case(name) && *text == python_str(value))
         };
         if let Some(text) = validated(
             Table::ordinary(),

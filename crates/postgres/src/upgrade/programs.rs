@@ -58,7 +58,7 @@ impl Server {
     }
 
     /// Returns a separate handle with these settings and the programs of `major`, and the release of the programs.
-    pub(super) async fn with_programs(
+    pub(crate) async fn with_programs(
         &self,
         settings: &Settings,
         major: u32,
