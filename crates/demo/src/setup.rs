@@ -27,6 +27,9 @@ const PROGRAMS: [&str; 6] = [
     "pg_isready",
 ];
 
+/// The cluster's `ttl`.
+pub(crate) const TTL_SECONDS: u64 = 5;
+
 /// The user that agents and servers run as if root starts the demo.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Account {
@@ -230,7 +233,7 @@ raft:
   password: {raft_password}
 bootstrap:
   dcs:
-    ttl: 5
+    ttl: {TTL_SECONDS}
     loop_wait: 1
     retry_timeout: 2
     primary_start_timeout: 0

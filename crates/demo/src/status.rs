@@ -1,7 +1,7 @@
 //! Polls the members' REST APIs, as a load balancer would, and the states of their processes.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use primacy_net::Method;
 use serde_json::Value;
@@ -27,6 +27,8 @@ pub(crate) struct MemberStatus {
     pub(crate) postmaster: ProcessState,
     /// True if one of the last [`FALL`] requests to `OPTIONS /primary` succeeded.
     pub(crate) primary: bool,
+    /// When `primary` last changed.
+    pub(crate) role_since: Instant,
     /// The response to `GET /patroni`, if there was one.
     pub(crate) reported: Option<ReportedStatus>,
 }
@@ -72,6 +74,7 @@ pub(crate) fn follow(cluster: &Arc<Cluster>) -> (watch::Receiver<Vec<MemberStatu
         agent: ProcessState::Alive,
         postmaster: ProcessState::Dead,
         primary: false,
+        role_since: Instant::now(),
         reported: None,
     };
     let members = cluster.members();
@@ -92,6 +95,7 @@ async fn follow_one(
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failures = FALL;
+    let mut role_since = Instant::now();
     loop {
         ticks.tick().await;
         let (check, document) = tokio::join!(
@@ -102,6 +106,10 @@ async fn follow_one(
             Ok(answer) if answer.status.is_success() => 0,
             _ => failures.saturating_add(1),
         };
+        let primary = failures < FALL;
+        if primary != sender.borrow()[member].primary {
+            role_since = Instant::now();
+        }
         let reported = document
             .ok()
             .and_then(|answer| serde_json::from_slice(&answer.body).ok())
@@ -110,7 +118,8 @@ async fn follow_one(
             name: cluster.name(member).to_owned(),
             agent: cluster.agent_state(member),
             postmaster: cluster.postmaster_state(member),
-            primary: failures < FALL,
+            primary,
+            role_since,
             reported,
         };
         sender.send_if_modified(|all| {
@@ -172,6 +181,7 @@ mod tests {
             agent: ProcessState::Alive,
             postmaster: ProcessState::Alive,
             primary,
+            role_since: Instant::now(),
             reported: ReportedStatus::from_json(&document),
         }
     }
