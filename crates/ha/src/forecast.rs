@@ -3,6 +3,8 @@
 //! The forecast has no rules of its own. It builds the situation of each member from what that member reports, and applies the rules of
 //! the real race. It assumes agents that have run for longer than `ttl`, and whose `pre_promote` has not failed.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use primacy_config::{GlobalConfig, Watchdog};
 use primacy_model::{
@@ -30,6 +32,9 @@ pub struct Forecast {
 }
 
 impl Forecast {
+    /// Time for the leader race and the promotion.
+    pub const PROMOTION_TIME: Duration = Duration::from_secs(1);
+
     /// Predicts a failover, or a switchover to the member `chosen`.
     pub fn new(
         cluster: &Cluster,

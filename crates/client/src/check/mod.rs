@@ -43,8 +43,6 @@ pub use routers::{distinct_routers, router_line, router_sessions};
 
 /// Time after which a failover counts as untested.
 const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
-/// Time for the leader race and the promotion.
-const PROMOTION_TIME: Duration = Duration::from_secs(1);
 /// The limits of every test.
 const NEVER_TESTED: [&str; 2] = [
     "the promotion itself, the results of scripts, and the time to replay WAL (`primacy drill` tests them)",
@@ -552,7 +550,7 @@ let text = format!("restore_command on {name} does not return {file}, which the 
             });
         }
         let time = match is_switchover {
-            true => PROMOTION_TIME,
+            true => Forecast::PROMOTION_TIME,
             false => self.failover_time(problems, false),
         };
         Failover::Works {
@@ -570,7 +568,8 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         if (cluster.leader_name()).is_some_and(|it| self.may_have_promised(it, problems)) {
             global.ttl + backoff
         } else if !needs_lease && self.is_fast() && self.is_leader_settled() {
-            SilenceTimeout::of(global, cluster, Timestamp::now()).effective + PROMOTION_TIME
+            SilenceTimeout::of(global, cluster, Timestamp::now()).effective
+                + Forecast::PROMOTION_TIME
         } else {
             primacy_ha::short_lease(global, cluster).unwrap_or(global.ttl) + backoff
         }
