@@ -84,6 +84,8 @@ pub(crate) struct World {
     pub(crate) is_single_fault: bool,
     /// When a checkpointer last began to stall.
     pub(crate) stalled_at: Instant,
+    /// The forecast of a fast failover assumes a promotion as quick as that of an idle server.
+    pub(crate) quick_promotions_until: Instant,
     /// When the network last delayed the leader's response beyond its deadline. That also happens without a fault.
     pub(crate) pulse_late_at: Instant,
     /// When the network last took up half of the time that a member has to respond about a silent leader.
@@ -162,6 +164,7 @@ impl World {
             disturbed_at: Duration::ZERO,
             is_single_fault: false,
             stalled_at: Duration::ZERO,
+            quick_promotions_until: Duration::ZERO,
             pulse_late_at: Duration::ZERO,
             request_late_at: Duration::ZERO,
             alarms: Alarms::default(),

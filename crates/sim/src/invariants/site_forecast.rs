@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use primacy_config::SynchronousMode;
-use primacy_ha::{Machine, SiteLoss, Survival};
+use primacy_config::{CrossSite, SynchronousMode};
+use primacy_ha::{Forecast, Machine, Obstacle, SilenceTimeout, SiteLoss, Survival};
 
 use super::{Invariant, liveness, short_outage};
 use crate::faults;
@@ -12,8 +12,8 @@ use crate::world::{NodeId, World};
 
 /// Time beyond a prediction. It includes the pauses of the clients.
 const MARGIN: Duration = Duration::from_millis(1500);
-/// Maximum time without a commit if `check` promises a fast failover, as in `short-outage`.
-const FAST: Duration = Duration::from_secs(4);
+/// The same for a fast failover.
+const FAST_MARGIN: Duration = Duration::from_secs(1);
 /// Time after the lease for the race, the promotion, and the first commit.
 const AFTER_LEASE: Duration = Duration::from_secs(15);
 /// Time for confirmations that were on their way when the site was lost.
@@ -54,9 +54,26 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
     let Some(SiteLoss { survival, .. }) = losses.into_iter().find(|it| it.site == site) else {
         return;
     };
+    // A true forecast is not enough: these settings exist to prevent this one. Tags may leave no remote standby.
+    let wants_remote = matches!(
+        global.synchronous_cross_site,
+        CrossSite::PreferRemote | CrossSite::RemoteOnly
+    );
+    if wants_remote
+        && world.plan.tags.is_none()
+        && survival == Survival::NoLeader(Obstacle::LocalCommits)
+    {
+        let text = format!(
+            "site {site} confirms commits alone, in spite of synchronous_cross_site; {}",
+            liveness::summary(world)
+        );
+        return world.violate(Invariant::SiteForecast, text);
+    }
     let is_fast = global.synchronous_mode != SynchronousMode::Off && !world.plan.without_rewind;
+    let printed =
+        SilenceTimeout::of(&global, &cluster, world.wall()).effective + Forecast::PROMOTION_TIME;
     // In strict mode, a standby must also follow.
-    let fast = FAST + MARGIN * u32::from(global.synchronous_mode_strict);
+    let fast = printed + FAST_MARGIN * (1 + u32::from(global.synchronous_mode_strict));
     let slow = global.ttl + global.primary_race_backoff + AFTER_LEASE;
     let (limit, leads, commits) = match survival {
         Survival::NoLeader(_) => (slow, false, false),
@@ -77,6 +94,7 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
         return;
     }
     let (lost_at, site, nodes) = (world.now(), site.to_owned(), nodes.to_vec());
+    world.quick_promotions_until = lost_at + fast;
     world.hurry_clients();
     world.after(limit, move |world| {
         if faults::since(world, lost_at).count() > nodes.len() || world.stalled_at >= lost_at {

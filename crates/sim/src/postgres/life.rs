@@ -417,7 +417,8 @@ impl World {
         {
             self.sender_lost(from, node, connection);
         }
-        let delay = self.millis(50, 1_500);
+        let is_quick = self.now() < self.quick_promotions_until;
+        let delay = self.millis(50, if is_quick { 250 } else { 1_500 });
         self.server_after(node, delay, move |world| world.promoted(node));
     }
 
