@@ -27,10 +27,12 @@ const SWITCH: &str = "select pg_switch_wal() from pg_create_restore_point('full'
 /// has space. A synchronous standby with a full disk is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_space_as_root() -> Result<()> {
-    let cluster = crate::cluster(StoreKind::Embedded)
+    let mut cluster = crate::cluster(StoreKind::Embedded)
         .disks(DISK_MEGABYTES)
         .start()
         .await?;
+    // The rewind may begin while the disk is still full.
+    cluster.allows_failed_rewinds = true;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();
 

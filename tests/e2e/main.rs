@@ -117,6 +117,7 @@ fn store(usual: StoreKind) -> StoreKind {
 /// Returns a builder for three members in synchronous mode.
 fn cluster(usual: StoreKind) -> ClusterBuilder {
     // On a busy machine, the source of a rewind may lose its lease midway. The rewinding member then needs a new copy.
+    // `finish` accepts no other reason for one.
     TestCluster::builder(store(usual), EXECUTABLE)
         .with_short_waits()
         .postgresql("remove_data_directory_on_rewind_failure", true.into())

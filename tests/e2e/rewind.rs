@@ -323,3 +323,27 @@ async fn ensure_nowhere(cluster: &TestCluster) -> Result<()> {
     }
     Ok(())
 }
+
+/// Tests the kit, whose check depends on the texts of the log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_after_a_failed_rewind_fails_a_scenario() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .failover(Failover::Lease)
+        .postgresql("rewind", json!(["no-such-option"]))
+        .start()
+        .await?;
+    let ledger = cluster.writer().await?.stop().await?;
+    let old = cluster.wait_healthy().await?;
+    sql::execute(
+        cluster.agents[old].postgres_port,
+        "create table only_here (id int)",
+    )
+    .await?;
+    diverge(&cluster, old).await?;
+    cluster.agents[old].kill_node().await?;
+    cluster.wait_new_leader(old).await?;
+    cluster.start_agent(old)?;
+    let result = format!("{:?}", cluster.finish(ledger).await);
+    ensure!(result.contains("needed a new copy"), "{result}");
+    Ok(())
+}

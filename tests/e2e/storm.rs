@@ -39,6 +39,8 @@ async fn storm(store: StoreKind, members: usize, most_lost: usize, rounds: usize
         .members(members)
         .start()
         .await?;
+    // Members are lost in the middle of promotions and rewinds.
+    cluster.allows_failed_rewinds = true;
     let records = Records::of(&cluster)?;
     let writer = cluster.writer().await?;
     let mut writers = cluster.direct_writers();

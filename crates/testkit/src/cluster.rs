@@ -21,7 +21,7 @@ use crate::store::Store;
 use crate::wait::wait_until;
 use crate::watchdog::WatchdogDevice;
 use crate::writer::{Target, Writer};
-use crate::{citus, health, patroni, sql};
+use crate::{citus, health, logs, patroni, sql};
 
 /// The store of a test cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -459,6 +459,7 @@ impl ClusterBuilder {
             agent,
             control: control.unless_set(programs::CTL_COMMAND),
             executable,
+            allows_failed_rewinds: false,
             passed: false,
             disks,
             certificates,
@@ -539,6 +540,8 @@ pub struct TestCluster {
     pub executable: PathBuf,
     /// True if the cluster started in synchronous mode. It is then healthy only with a synchronous standby.
     pub synchronous: bool,
+    /// Lets [`Self::finish`] accept a new copy in place of a failed rewind.
+    pub allows_failed_rewinds: bool,
     agent: CommandLine,
     control: CommandLine,
     passed: bool,
@@ -877,7 +880,7 @@ impl TestCluster {
     }
 
     /// Checks the invariants of every scenario: the cluster is healthy, no acknowledged commit is lost, two servers never accepted writes
-    /// at the same time, and `list` is correct.
+    /// at the same time, `list` is correct, no agent has panicked, and no copy has replaced a failed rewind.
     pub async fn finish(mut self, mut ledger: Ledger) -> Result<()> {
         let leader = self.wait_healthy().await?;
         ensure!(!ledger.acknowledged.is_empty(), "the writers wrote nothing");
@@ -887,6 +890,15 @@ impl TestCluster {
         ledger.remove_late_acknowledgements();
         ledger.verify_single_writer()?;
         self.wait_list_true().await?;
+        for agent in self.agents.iter().filter(|_| !self.allows_failed_rewinds) {
+            if let Some(error) = logs::replaced_rewind(&agent.log()) {
+                bail!(
+                    "{} needed a new copy, because pg_rewind failed: {error}",
+                    agent.name
+                );
+            }
+        }
+        self.ensure_no_panic()?;
         println!(
             "{} commits acknowledged, {} unknown, longest outage {:?}",
             ledger.acknowledged.len(),
@@ -898,8 +910,22 @@ impl TestCluster {
     }
 
     /// Marks the test as passed, for scenarios that do not end with a healthy cluster.
+    ///
+    /// # Panics
+    /// An agent has panicked.
     pub fn pass(mut self) {
+        let result = self.ensure_no_panic();
+        assert!(result.is_ok(), "{result:?}");
         self.passed = true;
+    }
+
+    fn ensure_no_panic(&self) -> Result<()> {
+        for agent in self.agents.iter().chain(&self.witness) {
+            if let Some(line) = logs::panic(&agent.log()) {
+                bail!("{} had an internal error: {line}", agent.name);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -907,6 +933,10 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         if self.passed {
             return;
+        }
+        // The panic may be older than the end of the log.
+        if let Err(error) = self.ensure_no_panic() {
+            eprintln!("{error}");
         }
         for agent in &self.agents {
             for (log, lines) in [

@@ -23,6 +23,7 @@ mod health;
 pub mod http;
 pub mod kubernetes;
 pub mod ledger;
+mod logs;
 pub mod network;
 pub mod openapi;
 pub mod patroni;
