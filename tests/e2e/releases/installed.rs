@@ -6,7 +6,15 @@ use primacy_testkit::programs;
 use crate::manual;
 
 pub(super) async fn with_an_interrupted_restore(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release.md").await
+}
+
+pub(super) async fn adopted_with_a_second_site(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release-adopted.md").await
+}
+
+async fn follow(commit: &str, page: &str) -> Result<()> {
     let mut command = manual::runner(programs::installed_by("release.sh", commit)?);
     command.env("PRIMACY_TEST_NEW_EXECUTABLE", crate::EXECUTABLE);
-    manual::run(command, &["tests/manual/release.md"]).await
+    manual::run(command, &[page]).await
 }

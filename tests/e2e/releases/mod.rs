@@ -41,3 +41,10 @@ release!(from_4d4007cb:
     kept_member_is_upgraded = kept::finish,
     interrupted_restore_with_pgbackrest_as_root = installed::with_an_interrupted_restore
 );
+release!(from_d75e11c3:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish,
+    adoption_and_second_site_as_root = installed::adopted_with_a_second_site
+);
