@@ -3,6 +3,7 @@
 # shellcheck disable=SC2029,SC2032,SC2033
 # For the pages that scripts/manual.py runs. Most functions work on the workstation, and expect the cluster of the quickstart.
 
+PROJECT=$PWD
 declare -A ADDRESS=([pg1]=10.0.0.11 [pg2]=10.0.0.12 [pg3]=10.0.0.13 [client]=10.0.0.14 [pg4]=10.0.0.15 [app]=10.0.0.20
     [app2]=10.0.0.21 [dr1]=10.0.0.31 [dr2]=10.0.0.32 [dr3]=10.0.0.33)
 APP="host=10.0.0.20 port=5000 user=app password=secret dbname=shop sslmode=verify-full sslrootcert=/etc/primacy/router-tls/all.pem"
@@ -112,9 +113,11 @@ has_written_more() {
 application_works() {
     eventually has_written_more "$(wc -l < /mnt/acknowledged)"
     sort /mnt/acknowledged > /mnt/expected
-    local missing
-    missing=$(sql 'TABLE ledger' | sort | comm -13 - /mnt/expected | wc -l)
+    local present missing
+    present=$(sql 'TABLE ledger') || fail "cannot read the ledger"
+    missing=$(sort <<< "$present" | comm -13 - /mnt/expected | wc -l)
     [[ $missing == 0 ]] || fail "$missing acknowledged rows are missing"
+    ! grep -qs 'panicked at' /mnt/*/var/log/*.service.log || fail "$(grep 'panicked at' /mnt/*/var/log/*.service.log)"
 }
 
 healthy() {
@@ -126,6 +129,22 @@ healthy() {
 undisturbed() {
     healthy
     [[ ! -s /mnt/errors ]] || fail "the application has seen: $(< /mnt/errors)"
+}
+
+# The same, but one transaction of the application's only connection may have failed.
+disturbed_once() {
+    healthy
+    # psql prints several lines for a lost connection. The server's error may precede them.
+    (($(grep -cE 'ERROR:|FATAL:|psql: error: connection to server at' /mnt/errors) <= 1 && $(grep -c 'was lost$' /mnt/errors) <= 1)) ||
+        fail "the application has seen: $(< /mnt/errors)"
+}
+
+# forecasts_as_in PAGE: `check` promises the times that the page prints. scripts/manual.py itself compares no numbers.
+forecasts_as_in() {
+    local forecasts forecast
+    mapfile -t forecasts < <(grep -oE '(A failover would|If site).* about [0-9]+ s' "$PROJECT/$1" | sort -u)
+    ((${#forecasts[@]})) || fail "$1 has no forecast"
+    for forecast in "${forecasts[@]}"; do eventually prints "${forecast//pg[1-4]/pg.}" on_leader primacy check; done
 }
 
 # Remembers the present time for the manual's commands, and the rows that were acknowledged before it.
