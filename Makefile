@@ -6,7 +6,7 @@ EXECUTABLES := $(or $(CARGO_TARGET_DIR),target)/debug
 NEXTEST := $(CARGO) nextest run --workspace --locked
 
 .PHONY: help setup build deb dist demo test test-full test-long test-upgrade test-patroni test-docs test-deb test-dist test-container \
-    test-kubernetes sim sim-seeds sim-mutants seal-model chaos fuzz audit bench docs fmt lint lint-scripts
+    test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos fuzz audit bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo          three members that survive the loss of their primary'
@@ -14,6 +14,7 @@ help:
 	@echo 'make deb, dist     a Debian package in target/deb; all files of a release in target/dist'
 	@echo
 	@echo 'make test          the unit tests, and one real scenario for each capability'
+	@echo 'make test-promises one more scenario for each guarantee'
 	@echo 'make test-full     all tests that are not long: ONLY=rewind STORE=consul PG=17'
 	@echo 'make test-long     the long tests, with the same options'
 	@echo 'make test-upgrade  upgrade a cluster of each release'
@@ -51,16 +52,19 @@ demo: build
 test: PROFILE := quick
 test-full: PROFILE := full
 test-long: PROFILE := long
-test-upgrade: PROFILE := releases
-test test-full test-long test-upgrade:
+test-promises: PROFILE := promises
+test-upgrade test-release: PROFILE := releases
+test-release: ONLY := $(lastword $(shell grep -oE 'from_[0-9a-f]{7,}' tests/e2e/releases/mod.rs))::embedded
+test test-full test-long test-promises test-upgrade test-release:
 	@scripts/setup.sh tests
-	@scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) $(if $(STRICT),--strict)
+	@scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) \
+	    $(if $(STRICT),--strict) $(if $(RERUN),--rerun)
 
 # See docs/develop/testing.md. With EXECUTABLE, nothing is built.
 test-patroni: $(if $(EXECUTABLE),,build)
 	@scripts/setup.sh tests $(if $(filter zookeeper exhibitor,$(STORE)),zookeeper)
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
-	    scripts/test-patroni.py --store $(or $(STORE),etcd3) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
+	    scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
 
 # Builds as the calling user, and tests as root.
 test-deb:

@@ -111,11 +111,11 @@ def needs(major: int) -> list[Need]:
     ]
 
 
-def install(tier: str, major: int) -> dict[Need, str]:
-    """Installs what the tier needs. Returns each prerequisite that this machine cannot offer, with the reason."""
+def install(tier: str, major: int, tests: list[str]) -> dict[Need, str]:
+    """Installs what the tier and these further tests need. Returns each prerequisite that this machine cannot offer, with the reason."""
     missing = {}
     for need in needs(major):
-        if TIERS.index(need.tier) > TIERS.index(tier):
+        if TIERS.index(need.tier) > TIERS.index(tier) and not any(re.search(need.words, test) for test in tests):
             continue
         try:
             printed = output(need.command)

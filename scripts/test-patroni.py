@@ -17,6 +17,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+import flaky
+
 SCRIPTS = Path(__file__).resolve().parent
 EXPECTED_FAILURES = SCRIPTS.parent / "tests/patroni-failures.toml"
 
@@ -123,6 +125,10 @@ def summary(results: list[Result]) -> str:
     return ", ".join(f"{counts[outcome]} {outcome.value}" for outcome in Outcome if counts[outcome])
 
 
+def has_failed(results: list[Result]) -> bool:
+    return any(result.outcome is Outcome.FAILED for result in results)
+
+
 def test(run: Run, feature: str) -> list[Result]:
     """Runs a feature and prints its results. Keeps its directory only if it failed."""
     started = time.monotonic()
@@ -130,12 +136,22 @@ def test(run: Run, feature: str) -> list[Result]:
     results = behave(run, feature, directory)
     lines = [f"{feature}: {summary(results)} ({time.monotonic() - started:.0f} s)"]
     lines += [f"  {result.outcome.value}: {result.scenario}\n    {result.detail}" for result in results if result.detail]
-    if any(result.outcome is Outcome.FAILED for result in results):
+    if has_failed(results):
         lines.append(f"  logs: {directory}/behave.log, {directory}/features/output")
     else:
         shutil.rmtree(directory)
     print("\n".join(lines), flush=True)
     return results
+
+
+def failure(run: Run, feature: str, results: list[Result]) -> flaky.Failure:
+    def rerun() -> bool:
+        (run.directory / feature).rename(run.directory / f"{feature}.first")
+        return not has_failed(test(run, feature))
+
+    errors = [f"FAILED: {result.scenario}: {result.detail}" for result in results if result.outcome is Outcome.FAILED]
+    logs = [log.read_text(errors="replace") for log in (run.directory / feature).glob("features/output/**/patroni*.log")]
+    return flaky.Failure(feature, "\n".join(errors + logs), rerun)
 
 
 def suite_environment(store: str, is_slow: bool) -> dict[str, str]:
@@ -161,6 +177,7 @@ def main() -> int:
     parser.add_argument("--store", choices=["etcd3", "etcd", "consul", "zookeeper", "exhibitor"], default="etcd3")
     parser.add_argument("--jobs", type=int, default=3, help="number of features that run at the same time")
     parser.add_argument("--slow", action="store_true", help="multiply the suite's timeouts by five, for a busy machine")
+    parser.add_argument("--rerun", action="store_true", help="run a failed feature again, alone, as scripts/flaky.py allows")
     parser.add_argument("executable", type=Path)
     parser.add_argument("features", nargs="*", help="names such as patroni_api; all by default")
     arguments = parser.parse_args()
@@ -182,9 +199,11 @@ def main() -> int:
     (run.directory / "primacy").chmod(0o755)
     features = dict.fromkeys(arguments.features or known)
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        results = [result for of_feature in pool.map(lambda feature: test(run, feature), features) for result in of_feature]
+        by_feature = dict(zip(features, pool.map(lambda feature: test(run, feature), features), strict=True))
+    results = [result for of_feature in by_feature.values() for result in of_feature]
     print(f"Scenarios on {arguments.store}: {summary(results)}")
-    if any(result.outcome is Outcome.FAILED for result in results):
+    failures = [failure(run, feature, found) for feature, found in by_feature.items() if has_failed(found)]
+    if failures and not (arguments.rerun and flaky.are_flaky(failures)):
         (run.directory / "primacy").unlink()
         return 1
     shutil.rmtree(run.directory)

@@ -11,24 +11,31 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
+import flaky
+import junit
 import needs
 
 CARGO = "scripts/cargo.sh"
 STORES = ["etcd3", "etcd", "consul", "zookeeper", "kubernetes", "raft"]
 # Three clusters with their WAL, stores, and executables fit twice.
 SCRATCH_BYTES = 4 << 30
+PROMISES = Path("docs/develop/testing.md")
+# The exit status of nextest if tests have failed.
+TESTS_FAILED = 100
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("profile", choices=[*needs.TIERS, "releases"])
+    parser.add_argument("profile", choices=[*needs.TIERS, "promises", "releases"])
     parser.add_argument("--only", help="a regular expression for the names of the tests")
     parser.add_argument("--store", choices=STORES, help="run the scenarios that depend on the store, or those of --only, on this store")
     parser.add_argument("--pg", type=int, help="the major version of PostgreSQL")
     parser.add_argument("--strict", action="store_true", help="fail if a test is omitted that this version of PostgreSQL could run")
     parser.add_argument("--part", metavar="I/N", help="run one of N parts of the tests")
+    parser.add_argument("--rerun", action="store_true", help="run a failed test again, alone, as scripts/flaky.py allows")
     return parser.parse_args()
 
 
@@ -48,10 +55,31 @@ def selection(only: str | None, store: str | None) -> str:
     return f"binary(=e2e) & test(/^({modules})::/) - test(/(::etcd3|_on_(etcd[23]|consul))$/)"
 
 
-def install(tier: str, major: int | None) -> dict[needs.Need, str]:
+def promises(column: int) -> list[str]:
+    """Returns the tests in a column of the table of promises."""
+    section = PROMISES.read_text().split("\n## Promises\n")[1].split("\n## ")[0]
+    rows = [line.split("|")[1:] for line in section.splitlines() if line.startswith("|")]
+    return [name for row in rows[2:] for name in re.findall("`(.+?)`", row[column])]
+
+
+def check_promises(binaries: list[str]) -> None:
+    """Exits if the table names a test that its stage cannot run. A renamed test would otherwise leave CI unnoticed."""
+    for column, profile in enumerate(["quick", "promises"], start=1):
+        if unknown := set(promises(column)) - set(names([*binaries, f"--profile={profile}"], "all()")):
+            sys.exit(f"{PROMISES} names tests that the profile {profile} does not have: {', '.join(sorted(unknown))}")
+
+
+def rerun(nextest: list[str], case: junit.Case) -> bool:
+    # With another seed, a random test would hide its fault.
+    seed = dict(re.findall(r"(PRIMACY_TEST_SEED)=(\d+)", case.output))
+    test = f"binary_id(={case.binary}) & test(={case.name})"
+    return subprocess.call(["cargo-nextest", "nextest", "run", *nextest, "-E", test], env=os.environ | seed) == 0
+
+
+def install(tier: str, major: int | None, tests: list[str]) -> dict[needs.Need, str]:
     for command in ("scripts/venv.sh patroni", "scripts/venv.sh psycopg"):
         needs.output(command)
-    return needs.install(tier, needs.choose_postgresql(major))
+    return needs.install(tier, needs.choose_postgresql(major), tests)
 
 
 def build(directory: Path) -> list[str]:
@@ -80,14 +108,19 @@ def scratch_directory() -> str:
 
 def run(options: argparse.Namespace, directory: Path) -> int:
     start = time.monotonic()
+    listed = promises(2) if options.profile == "promises" else []
     with ThreadPoolExecutor() as pool:
-        installing = pool.submit(install, options.profile if options.profile in needs.TIERS else "quick", options.pg)
-        nextest = [*build(directory), f"--profile={options.profile}"]
+        installing = pool.submit(install, options.profile if options.profile in needs.TIERS else "quick", options.pg, listed)
+        binaries = build(directory)
+        nextest = [*binaries, f"--profile={options.profile}"]
         if not installing.done():
             print("Waiting for the installation of the tests' programs ...", flush=True)
         missing = installing.result()
 
     wanted = selection(options.only, options.store)
+    if options.profile == "promises":
+        check_promises(binaries)
+        wanted = f"({wanted}) & ({' | '.join(f'test(={name})' for name in listed)})"
     if options.profile == "releases":
         for commit in sorted(set(re.findall(r"from_([0-9a-f]{7,})", " ".join(names(nextest, wanted))))):
             subprocess.check_output(["scripts/release.sh", commit])
@@ -98,10 +131,17 @@ def run(options: argparse.Namespace, directory: Path) -> int:
                 raise needs.Unavailable(reason)
     omitted = {need: tests for need in missing if (tests := names(nextest, f"({wanted}) & {need.tests}"))}
     possible = f"({wanted})" + "".join(f" - ({need.tests})" for need in omitted)
-    part = [f"--partition=count:{options.part}"] if options.part else []
+    part = [f"--partition=hash:{options.part}"] if options.part else []
     os.environ.setdefault("TMPDIR", scratch_directory())
     built = time.monotonic()
-    status = subprocess.call(["cargo-nextest", "nextest", "run", *nextest, *part, "-E", possible])
+    status, cases = junit.run(options.profile, [*nextest, *part, "--no-tests=fail", "-E", possible])
+    junit.print_slowest(cases)
+    failures = [flaky.Failure(case.name, case.output, partial(rerun, nextest, case)) for case in cases if case.has_failed]
+    if options.rerun and status == TESTS_FAILED and failures:
+        # A run that a signal has ended has the same status.
+        is_complete = len(cases) == len(names([*nextest, *part], possible))
+        if is_complete and flaky.are_flaky(failures):
+            status = 0
 
     print(f"Installation and build took {(built - start) / 60:.1f} min, and the tests {(time.monotonic() - built) / 60:.1f} min.")
     for need, tests in omitted.items():

@@ -17,7 +17,11 @@ async fn wait_rows(cluster: &TestCluster, expected: &str) -> Result<()> {
     wait(cluster, "the rows on all members", async || {
         for agent in &cluster.agents {
             let rows = sql::text(agent.postgres_port, "SELECT count(*)::text FROM orders").await?;
-            ensure!(rows == expected, "{} has {rows}", agent.name);
+            ensure!(
+                rows == expected,
+                "{} has the wrong number of rows: {rows}",
+                agent.name
+            );
         }
         Ok(())
     })
