@@ -14,6 +14,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).resolve().parent / "package"
 PATRONI = "@PATRONI@"
 UNITS = Path("/usr/lib/systemd/system")
+ENABLED = Path("/etc/systemd/system/stand-in.wants")
 NAMES = ["patroni", "patronictl", "patroni_raft_controller"]
 
 
@@ -93,9 +94,25 @@ def stop(unit):
         time.sleep(0.05)
 
 
+def boot():
+    """Starts what systemd would: Debian's servers first, because the agent also waits for the network."""
+    for mode in Path("/etc/postgresql").glob("*/*/start.conf"):
+        if "auto" in mode.read_text().splitlines():
+            subprocess.run(["pg_ctlcluster", *mode.parent.parts[-2:], "start"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    for unit in ENABLED.glob("*"):
+        start(unit.name)
+
+
 def systemctl(arguments):
     command, *units = [argument for argument in arguments if not argument.startswith("-")]
+    if command == "default":
+        boot()
     for unit in (f"{unit}.service" for unit in units if not unit.endswith(".timer")):
+        if command == "enable":
+            ENABLED.mkdir(parents=True, exist_ok=True)
+            (ENABLED / unit).touch()
+        if command == "disable":
+            (ENABLED / unit).unlink(missing_ok=True)
         if command in ("stop", "restart") or (command == "disable" and "--now" in arguments):
             stop(unit)
         if command in ("start", "restart") or (command == "enable" and "--now" in arguments):

@@ -20,6 +20,8 @@ A following block marked `text` is the expected output. Numbers, the order of li
 and services are stand-ins: `apt install` copies the files of a package, and `systemctl` runs the command of a unit.
 `make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
 example of a time, and the commands can use tests/manual/functions.sh.
+
+With --serve, there is no page. A program requests hosts on the standard input: see crates/testkit/src/hosts.
 """
 
 import argparse
@@ -27,6 +29,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import textwrap
@@ -58,7 +61,9 @@ mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount --bind "$2" /usr/local/sbin
 mount -t tmpfs -o mode=755 tmpfs /run
 mount -t tmpfs -o mode=1777 tmpfs /tmp
-rm -rf /var/lib/postgresql /etc/postgresql/* /etc/primacy /etc/patroni
+[[ -e $1/boot_id ]] || rm -rf /var/lib/postgresql /var/log/postgresql/* /etc/postgresql/* /etc/primacy /etc/patroni
+cat /proc/sys/kernel/random/uuid > "$1/boot_id"
+mount --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
 install -d -o postgres -g postgres /run/postgresql /var/lib/postgresql
 ip link set lo up
 touch /run/up
@@ -96,9 +101,9 @@ class Hosts:
         for name in ("apt", "dpkg", "systemctl", "poweroff"):
             (self.tools / name).symlink_to("stand-in")
 
-    def start(self, name):
+    def start(self, name, address):
         files = WORK / name
-        files.mkdir()
+        files.mkdir(exist_ok=True)
         process = subprocess.Popen(
             ["unshare", "--mount", "--net", "--uts", "--pid", "--ipc", "--fork", "--kill-child", "bash", "-c", BOOT, name, files,
              self.tools],
@@ -107,13 +112,24 @@ class Hosts:
         inner = children(process.pid)[0]
         self.processes[name] = (process, inner)
         (files / "pid").write_text(inner)
-        run(f"ip link add name {name} type veth peer name eth0 netns {inner}")
+        run(f"ip link add name {name} type veth peer name eth0 address {hardware_address(address)} netns {inner}")
         run(f"ip link set {name} master hosts up")
         enter = f"nsenter --target {inner} --net --uts"
         run(f"{enter} hostname {name}")
-        run(f"{enter} ip address add {HOSTS[name]}/24 dev eth0")
+        run(f"{enter} ip address add {address}/24 dev eth0")
         run(f"{enter} ip link set eth0 up")
         wait_for(f"{name} to be up", lambda: Path(f"/proc/{inner}/root/run/up").exists(), files / "console")
+
+    def cut_power(self, names):
+        # Without their links, the hosts cannot reset their connections.
+        ip(f"link set {name} nomaster" for name in names)
+        for name in names:
+            os.kill(int(self.processes[name][1]), signal.SIGKILL)
+        for name in names:
+            (WORK / name / "pid").unlink()
+            self.processes.pop(name)[0].wait()
+            # The kernel may have removed the link with its namespace.
+            subprocess.run(["ip", "link", "delete", name], stderr=subprocess.DEVNULL)
 
     def command(self, name):
         return ["nsenter", "--target", str(self.processes[name][1]), "--mount", "--net", "--uts", "--pid", "--ipc"]
@@ -160,6 +176,14 @@ class Hosts:
 
 def run(command):
     subprocess.run(command.split(), check=True)
+
+
+def ip(commands, enter=()):
+    subprocess.run([*enter, "ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)
+
+
+def hardware_address(address):
+    return "02:00:" + ":".join(f"{int(part):02x}" for part in address.split("."))
 
 
 def children(pid):
@@ -252,20 +276,48 @@ def perform(hosts, host, marks, commands, expected):
         sys.exit(f"FAILED with status {result.returncode}; the page has:\n{expected}")
 
 
+def serve(hosts):
+    addresses = set()
+    print("done", flush=True)
+    for line in sys.stdin:
+        match line.split():
+            case ["boot", name, address]:
+                hosts.start(name, address)
+                uninformed = [name] if address in addresses else hosts.processes
+                addresses.add(address)
+                # A failure of ARP would report a lost host. Behind a gateway, its packets just vanish.
+                for host in uninformed:
+                    ip((f"neighbour replace {it} lladdr {hardware_address(it)} dev eth0" for it in addresses), hosts.command(host))
+            case ["cut-power", *names]:
+                hosts.cut_power(names)
+            case ["disconnect", *names]:
+                ip(f"link set {name} nomaster" for name in names)
+            case ["connect", *names]:
+                ip(f"link set {name} master hosts" for name in names)
+            case _:
+                sys.exit(f"unknown request: {line}")
+        print("done", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--executable", default=ROOT / "target/debug/primacy", help="Primacy's executable")
     parser.add_argument("--patroni", help="the directory of Patroni's programs")
     parser.add_argument("--stay", action="store_true", help="keep the hosts until the standard input ends")
-    parser.add_argument("page", nargs="+", type=Path)
+    parser.add_argument("--serve", action="store_true", help="boot and stop hosts as the standard input requests")
+    parser.add_argument("page", nargs="*", type=Path)
     arguments = parser.parse_args()
+    if arguments.serve == bool(arguments.page):
+        parser.error("give either pages or --serve")
     if os.environ.get("PRIMACY_MANUAL_INSIDE") is None:
         inside = os.environ | {"PRIMACY_MANUAL_INSIDE": "1"}
         apart = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
         os.execvpe("unshare", apart + [sys.executable, __file__, *sys.argv[1:]], inside)
     hosts = Hosts(arguments.executable, arguments.patroni)
-    for name in HOSTS:
-        hosts.start(name)
+    if arguments.serve:
+        return serve(hosts)
+    for name, address in HOSTS.items():
+        hosts.start(name, address)
     for page in arguments.page:
         follow(page, hosts)
     if arguments.stay:
