@@ -20,6 +20,7 @@ pub mod disk;
 pub mod etcd;
 pub mod haproxy;
 mod health;
+pub mod hosts;
 pub mod http;
 pub mod kubernetes;
 pub mod ledger;
