@@ -113,7 +113,7 @@ seal-model:
 
 # See docs/develop/testing.md. Builds as the calling user, and runs as root.
 chaos:
-	@scripts/setup.sh tests root zookeeper
+	@scripts/setup.sh tests root zookeeper pgbackrest
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --locked -p primacy -p primacy-chaos
@@ -131,7 +131,7 @@ fuzz:
 
 # The benchmark client is optimized too, so that it does not distort the results.
 bench:
-	@scripts/setup.sh tests root zookeeper pgbouncer
+	@scripts/setup.sh tests root zookeeper pgbouncer pgbackrest
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --release --locked -p primacy -p primacy-bench

@@ -3,6 +3,7 @@
 mod check;
 mod explanations;
 mod inject;
+mod life;
 mod schedule;
 mod verdicts;
 
@@ -11,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use primacy_testkit::router::NETWORK_RULES;
 use primacy_testkit::transactions::Transactions;
 use primacy_testkit::{
@@ -39,7 +40,10 @@ const TRANSACTION_DELAY: Duration = Duration::from_millis(100);
 
 /// Inject overlapping faults into real clusters. The seed chooses each setting that is not given. Needs root
 #[derive(Debug, Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Options {
+    #[command(subcommand)]
+    schedule: Option<Schedule>,
     /// The seed of the first round; each later round adds 1 [default: random]
     #[arg(long)]
     seed: Option<u64>,
@@ -60,6 +64,11 @@ struct Options {
     store: Option<StoreKind>,
 }
 
+#[derive(Debug, Subcommand)]
+enum Schedule {
+    Life(life::Options),
+}
+
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Mode {
     On,
@@ -71,6 +80,9 @@ enum Mode {
 async fn main() -> Result<()> {
     let options = Options::parse();
     ensure!(account::is_root(), "network namespaces need root");
+    if let Some(Schedule::Life(options)) = &options.schedule {
+        return life::run(options).await;
+    }
     let first = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let (start, mut total, mut rounds) = (Instant::now(), Summary::default(), 0);
     loop {

@@ -1,0 +1,292 @@
+//! What must hold after each step: no row is missing, one server acknowledges commits, and the forecast has come true.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use primacy_testkit::Ledger;
+use primacy_testkit::hosts::{Node, Roles, poll};
+use tokio::time::sleep;
+
+use super::forecast::{Promise, findings, text};
+use super::{Calm, Life, WRITE_INTERVAL};
+use crate::clock;
+use crate::verdicts::GRACE;
+
+/// Findings that the schedule itself causes, and that stay. Saved commits were never acknowledged, or the ledger would miss them.
+const LASTING: [&str; 3] = [
+    "member.lost-commits",
+    "cluster.false-alarm",
+    "site.not-survived",
+];
+/// Findings of a cluster with too few hosts for a failover.
+const TOO_SMALL: [&str; 3] = [
+    "member.indispensable",
+    "store.no-majority",
+    "cluster.no-candidate",
+];
+/// Time before the operator follows the advice of `check`. The manual says that the agents move the votes within about 10 s.
+const ADVICE_DELAY: Duration = Duration::from_secs(20);
+/// Maximum time for a finding to end after the cluster is complete. It leaves time for the advice to take effect.
+const FLAW_TIMEOUT: Duration = Duration::from_secs(45);
+
+pub(super) struct Oracle {
+    pub(super) faults: Vec<String>,
+    /// The subjects of the flaws that are among `faults`, and still last.
+    flaws: BTreeSet<String>,
+    pub(super) step_began: Instant,
+    /// It holds from the beginning of the step until the cluster is complete again.
+    promise: Option<Promise>,
+    /// Every member was seen with all commits before this time. No warning excuses their loss.
+    replicated_until: Instant,
+    /// The time at which the last primary was lost, if the operator has accepted the loss of its last commits.
+    excused_until: Option<Instant>,
+    excused_rows: usize,
+    kept_promises: usize,
+}
+
+impl Oracle {
+    pub(super) fn new() -> Self {
+        let now = Instant::now();
+        Oracle {
+            faults: Vec::new(),
+            flaws: BTreeSet::new(),
+            step_began: now,
+            promise: None,
+            replicated_until: now,
+            excused_until: None,
+            excused_rows: 0,
+            kept_promises: 0,
+        }
+    }
+
+    pub(super) fn allow_loss_before(&mut self, end: Instant) {
+        self.excused_until = Some(end);
+    }
+}
+
+impl Life {
+    pub(super) fn expect(&mut self, promise: Option<Promise>) {
+        self.oracle.promise = promise;
+    }
+
+    /// Waits until the cluster has settled without these hosts, and checks it.
+    pub(super) async fn verify_without(&mut self, absent: &[Node]) -> Result<()> {
+        let present = Node::without(&self.nodes, absent);
+        let roles = self.settled(&present).await?;
+        self.verify_rows(roles.leader, &present).await?;
+        if let Some(expected) = self
+            .oracle
+            .promise
+            .as_ref()
+            .and_then(|it| it.successor.as_ref())
+        {
+            let commits = self.clients.routed_since(self.oracle.step_began);
+            let first = commits.iter().find_map(|commit| {
+                present
+                    .iter()
+                    .find(|it| commit.port == i32::from(it.host.0))
+            });
+            let name = first.unwrap_or(&roles.leader).name.to_string();
+            if name != *expected {
+                self.complain(format!(
+                    "`check` said that {expected} would take over, but {name} did"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster is complete, and checks it.
+    pub(super) async fn verify(&mut self) -> Result<Calm> {
+        let roles = self.settled(&self.nodes).await?;
+        self.verify_rows(roles.leader, &self.nodes.clone()).await?;
+        let start = Instant::now();
+        let calm = poll("a verdict of `check`", async || {
+            let calm = self.calm().await?;
+            let is_advised = start.elapsed() > ADVICE_DELAY
+                && self.follow_advice(calm.roles.leader, &calm.report).await?;
+            let flaws = self.flaws(&calm);
+            let is_final = flaws.keys().all(|it| self.oracle.flaws.contains(it))
+                || start.elapsed() > FLAW_TIMEOUT;
+            ensure!(is_final && !is_advised, "{flaws:?}");
+            Ok(calm)
+        })
+        .await?;
+        let flaws = self.flaws(&calm);
+        let known = std::mem::replace(&mut self.oracle.flaws, flaws.keys().cloned().collect());
+        for (id, text) in flaws.iter().filter(|it| !known.contains(it.0)) {
+            self.complain(format!("{id}: {text}"));
+        }
+        self.verify_single_writer()?;
+        let (outage, text) = self.outage();
+        match self.oracle.promise.take() {
+            Some(promise) if outage > promise.outage + GRACE => self.complain(text),
+            promise => {
+                self.log(&format!("  {text}"));
+                self.oracle.kept_promises += usize::from(promise.is_some());
+            }
+        }
+        Ok(calm)
+    }
+
+    /// Records a fault after which the schedule can continue. It fails at its end.
+    fn complain(&mut self, text: String) {
+        self.log(&format!("  FAULT: {text}"));
+        self.oracle.faults.push(text);
+    }
+
+    /// Waits until one of the members leads, the others stream, and the router's client commits.
+    async fn settled(&self, present: &[Node]) -> Result<Roles> {
+        let settled = poll("the cluster to settle", async || {
+            let start = Instant::now();
+            let roles = self.hosts.roles(present).await?;
+            sleep(2 * WRITE_INTERVAL).await;
+            let server = self.clients.routed_since(start).last().map(|it| it.port);
+            ensure!(
+                server == Some(roles.leader.host.0.into()),
+                "the router's client does not commit on {}",
+                roles.leader.host
+            );
+            Ok(roles)
+        });
+        let roles = settled.await;
+        if roles.is_err() {
+            self.verify_single_writer()?;
+        }
+        roles.with_context(|| self.outage().1)
+    }
+
+    async fn calm(&self) -> Result<Calm> {
+        let roles = self.hosts.roles(&self.nodes).await?;
+        let host = roles.synchronous.unwrap_or(roles.leader).host;
+        let report = self.hosts.check(host).await?;
+        ensure!(report["failover"]["works"].is_boolean(), "{report}");
+        let voters = self.hosts.voters(host, &self.nodes).await?;
+        ensure!(
+            self.hosts.roles(&self.nodes).await? == roles,
+            "the roles have changed during `check`"
+        );
+        Ok(Calm {
+            roles,
+            voters,
+            report,
+        })
+    }
+
+    /// Returns what is wrong with a complete cluster, by subject.
+    fn flaws(
+        &self,
+        Calm {
+            roles,
+            voters,
+            report,
+        }: &Calm,
+    ) -> BTreeMap<String, String> {
+        let is_small = self.nodes.len() < 3 || roles.synchronous.is_none();
+        let is_explained = |id| LASTING.contains(&id) || is_small && TOO_SMALL.contains(&id);
+        let mut flaws: BTreeMap<_, _> = findings(report)
+            .filter(|it| !is_explained(text(&it["id"])))
+            .map(|it| {
+                (
+                    format!("{} of {}", text(&it["id"]), text(&it["member"])),
+                    text(&it["text"]).to_owned(),
+                )
+            })
+            .collect();
+        if report["failover"]["works"] != true && !is_small {
+            flaws.insert("failover".into(), report["failover"].to_string());
+        }
+        if report["incident"]["writes"] == false {
+            flaws.insert("incident".into(), report["incident"].to_string());
+        }
+        let zones = |nodes: &[Node]| BTreeSet::from_iter(nodes.iter().map(|it| it.zone)).len();
+        let count = if self.nodes.len() < 3 { 1 } else { 3 };
+        if voters.len() != count || zones(voters) != zones(&self.nodes).min(count) {
+            flaws.insert(
+                "voters".into(),
+                format!(
+                    "{count} should be spread over the zones, but they are {:?}",
+                    Node::hosts(voters)
+                ),
+            );
+        }
+        flaws
+    }
+
+    /// Returns the longest time of this step in which the router's client had no commit, and its description.
+    fn outage(&self) -> (Duration, String) {
+        let began = self.oracle.step_began;
+        let commits = self.clients.routed_since(began).into_iter().map(|it| it.at);
+        let times: Vec<_> = [began]
+            .into_iter()
+            .chain(commits)
+            .chain([Instant::now()])
+            .collect();
+        let gaps = times.windows(2).map(|it| (it[1] - it[0], it[0]));
+        let (outage, start) = gaps.max().unwrap_or((Duration::ZERO, began));
+        let mut text = format!("no commit for {outage:.1?} from {}", clock(start));
+        if let Some(promise) = &self.oracle.promise {
+            text += &format!(", after a promise of about {:?}", promise.outage);
+        }
+        (outage, text)
+    }
+
+    fn verify_single_writer(&self) -> Result<()> {
+        let mut ledger = Ledger {
+            acknowledged: self.clients.ledger().acknowledged.clone(),
+            ..Ledger::default()
+        };
+        ledger.remove_late_acknowledgements();
+        ledger.verify_single_writer()
+    }
+
+    async fn verify_rows(&mut self, leader: Node, present: &[Node]) -> Result<()> {
+        let now = Instant::now();
+        let missing = poll("the leader's rows", async || {
+            self.clients.missing(leader.host, now).await
+        })
+        .await?;
+        let start = self.oracle.replicated_until;
+        let excused = start..self.oracle.excused_until.take().unwrap_or(start);
+        let lost: Vec<_> = missing
+            .iter()
+            .filter(|it| it.at < excused.start || it.sent >= excused.end || excused.is_empty())
+            .collect();
+        if let (Some(first), Some(last)) = (lost.first(), lost.last()) {
+            bail!(
+                "the leader {} lacks {} rows that were acknowledged from {} to {}, the first by pg{} on timeline {}",
+                leader.host,
+                lost.len(),
+                clock(first.at),
+                clock(last.at),
+                first.port,
+                first.timeline
+            );
+        }
+        self.oracle.excused_rows += missing.len();
+        self.clients
+            .ledger()
+            .acknowledged
+            .retain(|it| missing.iter().all(|gone| gone.entry != it.entry));
+        for standby in Node::members(present).filter(|it| *it != leader) {
+            poll("a standby to have all rows", async || {
+                let count = self.clients.missing(standby.host, now).await?.len();
+                ensure!(count == 0, "{} lacks {count}", standby.host);
+                Ok(())
+            })
+            .await?;
+        }
+        self.oracle.replicated_until = now;
+        Ok(())
+    }
+
+    pub(super) fn summary(&self) -> String {
+        format!(
+            "{} acknowledged rows kept, {} lost after a warning, {} promises kept",
+            self.clients.ledger().acknowledged.len(),
+            self.oracle.excused_rows,
+            self.oracle.kept_promises
+        )
+    }
+}

@@ -1,0 +1,195 @@
+//! What each step does to the hosts, and when it is possible.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use primacy_testkit::hosts::{Host, Node};
+use tokio::time::sleep;
+
+use super::forecast::Promise;
+use super::schedule::{Kind, Step, Target};
+use super::{Calm, GivenUp, Life};
+
+/// No member joins a cluster of this size. Hosts that return may exceed it by one.
+const MAX_HOSTS: usize = 5;
+/// Time in which a host that must not lead gets the chance to: the `ttl` of `init` three times. No event marks its end.
+const TEMPTATION_DELAY: Duration = Duration::from_secs(30);
+
+impl Life {
+    /// Returns the step's target, or `None` if the step is not possible now.
+    pub(super) fn subject(&self, step: Step, calm: &Calm) -> Option<Node> {
+        let (leader, synchronous) = (calm.roles.leader, calm.roles.synchronous);
+        let members = || Node::members(&self.nodes);
+        let node = match step.target {
+            Target::Leader => leader,
+            Target::Synchronous => synchronous?,
+            Target::Asynchronous => {
+                members().find(|it| *it != leader && Some(*it) != synchronous)?
+            }
+            Target::NonVoter => members().filter(|it| !calm.voters.contains(it)).last()?,
+            Target::Witness => *self.nodes.iter().find(|it| it.is_witness)?,
+            Target::Host(host) => *self.nodes.iter().find(|it| it.host == host)?,
+        };
+        let is_member = !node.is_witness;
+        let is_possible = match step.kind {
+            Kind::Join => is_member && self.nodes.len() < MAX_HOSTS,
+            Kind::Return => {
+                node == leader
+                    && self.given_up.first()?.nodes.len() + self.nodes.len() <= MAX_HOSTS + 1
+            }
+            Kind::Blackout => node == leader,
+            _ if members().count() < 2 => false,
+            Kind::Remove => is_member && members().count() > 2,
+            Kind::Replace | Kind::Inherit => is_member,
+            Kind::Switchover => is_member && node != leader,
+            Kind::LoseZone => members().any(|it| it.zone != node.zone),
+            Kind::Recover => is_member && calm.voters != [node],
+            Kind::Reboot | Kind::Stop | Kind::Crash | Kind::Lose | Kind::Silence => true,
+        };
+        is_possible.then_some(node)
+    }
+
+    pub(super) async fn perform(&mut self, kind: Kind, node: Node, calm: &Calm) -> Result<()> {
+        let host = &[node.host];
+        match kind {
+            Kind::Join => {
+                self.expect(Some(Promise::PLANNED));
+                self.add_member(node, node.zone, None).await?;
+            }
+            Kind::Remove => {
+                self.expect(Some(Promise::PLANNED));
+                self.remove_member(node, calm.roles).await?;
+                self.hosts.cut_power(host).await?;
+                self.hosts.discard(node.host).await?;
+            }
+            Kind::Replace => self.replace(node, None, calm).await?,
+            Kind::Inherit => self.replace(node, Some(node.name), calm).await?,
+            Kind::Switchover => {
+                self.expect(Some(Promise::PLANNED));
+                self.switch_over(node).await?;
+            }
+            Kind::Reboot | Kind::Stop => {
+                self.expect(Some(Promise::PLANNED));
+                self.stop_service(node).await?;
+                self.hosts.cut_power(host).await?;
+                if kind == Kind::Stop {
+                    self.verify_without(&[node]).await?;
+                }
+                self.hosts.boot(host).await?;
+            }
+            Kind::Crash => {
+                // A leader may be back before the failover.
+                self.expect(calm.loss_of_host(node)?.map(|it| Promise {
+                    successor: None,
+                    ..it
+                }));
+                self.hosts.cut_power(host).await?;
+                self.hosts.boot(host).await?;
+            }
+            Kind::Lose => self.lose(&[node], calm.loss_of_host(node)?).await?,
+            Kind::LoseZone => {
+                let zone: Vec<_> = self
+                    .nodes
+                    .iter()
+                    .copied()
+                    .filter(|it| it.zone == node.zone)
+                    .collect();
+                self.lose(&zone, calm.loss_of_zone(&zone)?).await?;
+            }
+            Kind::Silence => {
+                self.hosts.disconnect(host).await?;
+                self.stay_away(&[node], calm.loss_of_host(node)?).await?;
+                self.hosts.connect(host).await?;
+            }
+            Kind::Blackout => {
+                let all = [vec![Host::APP], Node::hosts(&self.nodes)].concat();
+                self.hosts.cut_power(&all).await?;
+                self.hosts.boot(&all).await?;
+            }
+            Kind::Recover => {
+                let lost = Node::without(&calm.voters, &[node]);
+                self.give_up(&lost, vec![node]).await?;
+                self.recover_store(node, calm.roles).await?;
+                self.verify_without(&lost).await?;
+                for member in Node::members(&lost) {
+                    self.forget(member).await?;
+                }
+            }
+            Kind::Return => self.bring_back().await?,
+        }
+        self.discard_strangers().await
+    }
+
+    async fn lose(&mut self, lost: &[Node], promise: Option<Promise>) -> Result<()> {
+        self.hosts.cut_power(&Node::hosts(lost)).await?;
+        self.stay_away(lost, promise).await?;
+        self.hosts.boot(&Node::hosts(lost)).await
+    }
+
+    async fn stay_away(&mut self, absent: &[Node], promise: Option<Promise>) -> Result<()> {
+        if promise.is_none() {
+            self.log("  `check` has warned that writes would stop");
+            sleep(TEMPTATION_DELAY).await;
+            return Ok(());
+        }
+        self.expect(promise);
+        self.verify_without(absent).await
+    }
+
+    async fn give_up(&mut self, lost: &[Node], informed: Vec<Node>) -> Result<()> {
+        self.nodes = Node::without(&self.nodes, lost);
+        self.given_up.push(GivenUp {
+            nodes: lost.to_vec(),
+            informed,
+        });
+        self.hosts.cut_power(&Node::hosts(lost)).await
+    }
+
+    async fn replace(&mut self, lost: Node, name: Option<Host>, calm: &Calm) -> Result<()> {
+        let survivor = self.member_other_than(lost)?;
+        if let Some(promise) = calm.loss_of_host(lost)? {
+            self.give_up(&[lost], Node::without(&calm.voters, &[lost]))
+                .await?;
+            self.stay_away(&[lost], Some(promise)).await?;
+        } else {
+            self.give_up(&[lost], vec![survivor]).await?;
+            self.recover_store(survivor, calm.roles).await?;
+            self.verify_without(&[lost]).await?;
+        }
+        self.add_member(survivor, lost.zone, name).await?;
+        if name.is_none() {
+            self.forget(lost).await?;
+        }
+        Ok(())
+    }
+
+    async fn bring_back(&mut self) -> Result<()> {
+        self.expect(Some(Promise::PLANNED));
+        let returning = self.given_up.remove(0).nodes;
+        self.hosts.boot(&Node::hosts(&returning)).await?;
+        for node in returning {
+            if self.nodes.iter().all(|it| it.name != node.name) {
+                self.nodes.push(node);
+                continue;
+            }
+            // Its successor has its name, so it must stay out until somebody notices it.
+            sleep(TEMPTATION_DELAY).await;
+            self.hosts.cut_power(&[node.host]).await?;
+            self.hosts.discard(node.host).await?;
+        }
+        Ok(())
+    }
+
+    /// Discards the given-up hosts that would reach nobody. `store recover` warns that they could continue as a second cluster.
+    async fn discard_strangers(&mut self) -> Result<()> {
+        let knows_nobody = |it: &mut GivenUp| !it.informed.iter().any(|it| self.nodes.contains(it));
+        for node in self
+            .given_up
+            .extract_if(.., knows_nobody)
+            .flat_map(|it| it.nodes)
+        {
+            self.hosts.discard(node.host).await?;
+        }
+        Ok(())
+    }
+}
