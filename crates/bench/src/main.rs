@@ -12,6 +12,7 @@ mod start;
 mod stores;
 mod targets;
 mod tenants;
+mod zones;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -79,6 +80,9 @@ struct Options {
     /// Measure site switchovers and major upgrades instead, --faults times each. Needs root
     #[arg(long)]
     planned: bool,
+    /// Measure the loss of a zone beside that of a host instead, --faults times each, in a cluster of `init`. Needs root
+    #[arg(long)]
+    zones: bool,
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
@@ -107,6 +111,9 @@ async fn main() -> Result<()> {
         }
         print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
+    }
+    if options.zones {
+        return zones::measure(&options).await;
     }
     if options.planned {
         return planned::measure(&options).await;
