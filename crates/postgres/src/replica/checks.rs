@@ -193,7 +193,11 @@ fn check_writable(directory: &Path) -> Result<(), Error> {
 /// Checks the directory, or the closest parent that exists.
 fn check_creatable(directory: &Path) -> Result<(), Error> {
     let existing = directory.ancestors().find(|path| path.exists());
-    existing.map_or(Ok(()), check_writable)
+    match existing.filter(|it| *it != directory) {
+        Some(parent) => access(parent, Access::WRITE_OK | Access::EXEC_OK)
+            .map_err(|error| Error::file("create", directory)(error.into())),
+        None => existing.map_or(Ok(()), check_writable),
+    }
 }
 
 /// Checks the first word of a command, as the shell would find it.
