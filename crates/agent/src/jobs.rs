@@ -232,7 +232,11 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 server.keep_wal_in_next_stop();
             }
             let before = context.notification_before(job);
-            let shutdown_lsn = stop(context, *mode, *checkpoint, *timeout, before).await?;
+            let stopping = stop(context, *mode, *checkpoint, *timeout, before);
+            let shutdown_lsn = match reason {
+                StopReason::ForeignStart => server.outlast_unit(Box::pin(stopping)).await?,
+                _ => stopping.await?,
+            };
             if *reason == StopReason::Demotion(DemotionMode::DemoteCluster)
                 && let Err(error) = server
                     .archive_shutdown_checkpoint(&context.until(ARCHIVE_TIMEOUT))

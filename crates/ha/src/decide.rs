@@ -12,7 +12,9 @@ use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
-use crate::server::{failed_start, hang, in_flight, process_absent, read_only, starting};
+use crate::server::{
+    failed_start, foreign_start, hang, in_flight, process_absent, read_only, starting,
+};
 use crate::situation::{Situation, StoreView};
 use crate::{bootstrap, failsafe, follow, leader, lost_wal, operation, promotion, race, upgrade};
 
@@ -103,6 +105,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return Ok(step);
     }
     if let Some(step) = bootstrap::unfinished(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = foreign_start::decide(s, cluster, why) {
         return Ok(step);
     }
     if let Some(step) = starting::decide(s, cluster, why)? {

@@ -283,7 +283,7 @@ impl Job {
                 }
                 StopReason::Demotion(_) => "demote".into(),
                 StopReason::Shutdown => "shutdown".into(),
-                StopReason::StaleData => "stop".into(),
+                StopReason::StaleData | StopReason::ForeignStart => "stop".into(),
                 StopReason::Upgrade => "major upgrade: stop".into(),
             },
             Job::Upgrade(job) => job.name().into(),
@@ -380,6 +380,8 @@ pub enum StopReason {
     Shutdown,
     /// The data directory is gone or unreadable under the running server.
     StaleData,
+    /// Another program has started the server with other configuration files.
+    ForeignStart,
     /// A major upgrade converts the data, or the server has another version than the cluster.
     Upgrade,
 }

@@ -661,6 +661,12 @@ rules! {
         reason: "Recovery may take longer than a failover.",
         remedy: "If recovery regularly takes longer, raise `primary_start_timeout` or lower `max_wal_size`.",
     }
+    StartForeign = "start.foreign" {
+        condition: "If another program has started PostgreSQL with another configuration file, the agent restarts it, and a leader \
+                    keeps the lock. This does not apply in a pause, or before an agent has started the data once.",
+        reason: "Such a server ignores the agent's settings, so a primary would commit without its synchronous standbys.",
+        remedy: "Disable the distribution's service for PostgreSQL. `primacy check` names it.",
+    }
     StartFailed = "start.failed" {
         condition: "If PostgreSQL does not start, a leader releases the lock, and the start is repeated after `loop_wait`.",
         reason: "Another member gets the opportunity to lead.",

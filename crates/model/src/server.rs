@@ -1,4 +1,5 @@
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use jiff::Timestamp;
 
@@ -13,6 +14,7 @@ pub struct Observation {
     /// From the control file.
     pub system_identifier: Option<SystemIdentifier>,
     pub process: Process,
+    pub foreign_start: Option<ForeignStart>,
     /// The response to a connection attempt. Meaningful only if `process` is alive.
     pub readiness: Readiness,
     /// The answer to the status query, `None` when there was none.
@@ -49,6 +51,14 @@ pub struct Observation {
     pub probes: Probes,
     /// The marker of a major upgrade. It is read even if the data directory is missing.
     pub upgrade: UpgradeFiles,
+}
+
+/// A running server that another program has started with another configuration file than the agent's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForeignStart {
+    pub config_file: PathBuf,
+    /// An agent has started this data before.
+    pub was_managed: bool,
 }
 
 /// The state of the data directory.

@@ -327,6 +327,12 @@ fn quote_hba(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// Returns whether an agent has started this data, or its source. Primacy and Patroni back up the generated file after each start.
+pub(crate) fn has_generated_backup(settings: &Settings) -> bool {
+    let name = format!("{}.conf.backup", settings.config_base_name);
+    std::fs::read(settings.data_dir.join(name)).is_ok_and(|it| it.starts_with(HEADER.as_bytes()))
+}
+
 /// Returns the path of each configuration file with the path of its backup.
 fn backups(settings: &Settings) -> Vec<(PathBuf, PathBuf)> {
     let mut files = vec![settings.config_file()];

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use primacy_model::{
-    DataDirectory, Lsn, Observation, PostmasterIdentity, Process, Readiness, ReplicationSlot,
-    SlotKind, Timeline, WalReceiver, WalSender, WalStatus,
+    DataDirectory, ForeignStart, Lsn, Observation, PostmasterIdentity, Process, Readiness,
+    ReplicationSlot, SlotKind, Timeline, WalReceiver, WalSender, WalStatus,
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -16,7 +16,9 @@ use crate::copy_marker;
 use crate::postmaster::ListenAddresses;
 use crate::unfinished::Unfinished;
 use crate::wal_marker::WalMarker;
-use crate::{Error, Server, archive, postmaster, promoting, read_only, restore};
+use crate::{
+    Error, Server, Settings, archive, foreign_start, postmaster, promoting, read_only, restore,
+};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
@@ -29,6 +31,7 @@ struct Files {
     data_directory: DataDirectory,
     major_version: Option<u32>,
     process: Process,
+    foreign_start: Option<ForeignStart>,
     listens: Option<ListenAddresses>,
     recovery_signal: bool,
     archive_recovery: bool,
@@ -49,13 +52,13 @@ impl Server {
     ///
     /// While the disk hangs, the data directory is `Hanging`, and the process is the last known postmaster if it is still alive.
     pub async fn observe(&self, options: ObserveOptions, deadline: Instant) -> Observation {
-        let data_dir = self.settings().data_dir.clone();
+        let settings = self.settings();
         let last = self.memory(|memory| memory.postmaster);
         // Reserve half of the time for querying the server, in case the disk hangs.
         let half = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         let result = self
             .disk("looking at the data directory", half, move || {
-                Ok(read_files(&data_dir, last))
+                Ok(read_files(&settings, last))
             })
             .await;
         let files = match result {
@@ -71,6 +74,7 @@ impl Server {
                 )),
                 major_version: self.memory(|memory| memory.major),
                 process: self.last_process(),
+                foreign_start: None,
                 listens: None,
                 recovery_signal: false,
                 archive_recovery: false,
@@ -95,6 +99,7 @@ impl Server {
             data_directory: files.data_directory,
             major_version: files.major_version,
             process: files.process,
+            foreign_start: files.foreign_start,
             recovery_signal: files.recovery_signal,
             backup_label: files.backup_label,
             unfinished_bootstrap: files.unfinished_bootstrap,
@@ -220,7 +225,8 @@ impl Server {
     }
 }
 
-fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
+fn read_files(settings: &Settings, last: Option<PostmasterIdentity>) -> Files {
+    let data_dir = settings.data_dir.as_path();
     let process = postmaster::find(data_dir, last);
     let unreadable = process
         .as_ref()
@@ -235,6 +241,10 @@ fn read_files(data_dir: &Path, last: Option<PostmasterIdentity>) -> Files {
         major_version: std::fs::read_to_string(data_dir.join("PG_VERSION"))
             .ok()
             .and_then(|text| text.trim().parse().ok()),
+        foreign_start: match process {
+            Ok(Process::Running(postmaster)) => foreign_start::find(settings, postmaster.pid),
+            _ => None,
+        },
         listens: process
             .as_ref()
             .ok()

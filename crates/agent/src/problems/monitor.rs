@@ -370,7 +370,9 @@ impl Monitor {
             tracing::debug!("cannot find the installed release of PostgreSQL: {error}");
         }
         let name = &status.name;
-        let mut findings = Vec::new();
+        let services = self.server.competing_services(deadline()).await;
+        let mut findings =
+            Vec::from_iter(services.iter().map(|it| server::other_service(name, it)));
         if effective.local.postgresql.use_pg_rewind {
             let obstacles = self
                 .server

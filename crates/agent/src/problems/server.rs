@@ -7,6 +7,7 @@ use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
 use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
+use primacy_postgres::services::OtherService;
 use primacy_postgres::{
     Archiver, DiskSpace, LoginError, LoginFailure, LoginRole, Server, Settings, Survey,
     is_recovery_guc,
@@ -39,6 +40,7 @@ pub(super) fn problems(
     };
     findings.process(server, disk);
     findings.logins(server);
+    findings.found.extend(other_files(status));
     findings.recovery();
     findings.consumers();
     findings.archive(server, survey);
@@ -49,6 +51,31 @@ pub(super) fn problems(
         findings.incomplete_slots(server, survey);
     }
     findings.found
+}
+
+fn other_files(status: &StatusSnapshot) -> Option<Problem> {
+    let (start, name) = (status.observation.foreign_start.as_ref()?, &status.name);
+    let text = format!(
+        "another program has started PostgreSQL on {name} with {}, so the cluster's settings have no effect. Run `primacy restart {} {name}`",
+        start.config_file.display(),
+        status.scope
+    );
+    Some(Problem::new(ProblemKind::OtherFiles, name, text))
+}
+
+pub(super) fn other_service(member: &str, service: &OtherService) -> Problem {
+    let unit = &service.unit;
+    let remedy = match &service.debian {
+        Some(cluster) => format!(
+            "Write `disabled` into {}/start.conf",
+            cluster.directory.display()
+        ),
+        None => format!("Run `systemctl disable {unit}`"),
+    };
+    let text = format!(
+        "{unit} would start the data of {member} at the next boot, without its agent. {remedy} on that host"
+    );
+    Problem::new(ProblemKind::OtherService, member, text).about(unit)
 }
 
 /// Returns a finding for each of these parameters to which `ALTER SYSTEM` gives another value.

@@ -462,7 +462,10 @@ impl Machine {
         let JobReport::Stopped { shutdown_lsn } = report else {
             self.memory.state = State::StopFailed;
             // A leader keeps its lock until the server has stopped. A kill needs no file.
-            let must_end = matches!(reason, StopReason::Demotion(_) | StopReason::StaleData);
+            let must_end = matches!(
+                reason,
+                StopReason::Demotion(_) | StopReason::StaleData | StopReason::ForeignStart
+            );
             if must_end && matches!(report, JobReport::Failed(_)) {
                 actions.push(Action::KillNow);
             }
@@ -501,7 +504,7 @@ impl Machine {
                     shutdown.shutdown_lsn = shutdown_lsn;
                 }
             }
-            StopReason::StaleData | StopReason::Upgrade => {}
+            StopReason::StaleData | StopReason::ForeignStart | StopReason::Upgrade => {}
         }
     }
 }

@@ -125,6 +125,10 @@ kinds! {
         => "Correct what PostgreSQL's error names. The agent keeps trying.";
     StoppedExternally "postgres.stopped-externally" Warning: "Another program has shut PostgreSQL down, outside a pause. The agent treats that as a failure. It is reported for a minute."
         => "Use `primacy restart` or `primacy pause`. Disable the distribution's service for PostgreSQL.";
+    OtherService "postgres.other-service" Warning: "Another service would start the member's data at the next boot. That server could be a second primary, or commit without a synchronous standby."
+        => "Disable the service as the text says. On a host of `primacy join`, running that command again also does so.";
+    OtherFiles "postgres.other-files" Warning: "Another program has started PostgreSQL with other configuration files, so the cluster's settings, including synchronous replication, have no effect."
+        => "Run `primacy restart` for the member, or correct `postgresql.config_dir`.";
     SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
         => "Correct the file that the text names, or set the previous value with `primacy edit-config`.";
     Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond, or refuses every new session with a system error."

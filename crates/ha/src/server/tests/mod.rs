@@ -1,4 +1,5 @@
 mod crash;
+mod foreign_start;
 mod hang;
 mod in_flight;
 mod recover;
