@@ -54,6 +54,11 @@ async fn adoptions_with_pgbackrest_and_upgrade_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn join_of_hosts_with_a_standby_or_a_service_as_root() -> Result<()> {
+    follow(&["tests/manual/used-hosts.md"], false).await
+}
+
+#[tokio::test]
 async fn rights_and_loss_of_a_site_as_root() -> Result<()> {
     follow(&["tests/manual/second-site.md"], false).await
 }

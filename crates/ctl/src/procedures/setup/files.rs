@@ -111,6 +111,9 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             // Another site admits this certificate, and no superuser of this one.
             tree["postgresql"]["authentication"]["rewind"] = login(replicator, &replication);
         }
+        if let Some(path) = &record.pid_file {
+            tree["postgresql"]["parameters"]["external_pid_file"] = json!(path);
+        }
         // Other hosts can verify the former certificate only while they have its root.
         let has_root = cluster
             .adoption

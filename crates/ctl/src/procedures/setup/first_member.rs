@@ -6,6 +6,7 @@ use primacy_config::DcsSection;
 use primacy_model::{JournalKind, JournalRecord, State, chain};
 use primacy_raft::RaftNode;
 
+use super::adoption::service;
 use super::invitation::{Blueprint, Invitation, Role};
 use super::keys::{Authorities, Lasting};
 use super::layout::Layout;
@@ -72,6 +73,7 @@ pub(super) async fn start(
     record: &Record,
 ) -> Result<Option<LocalMember>, Failure> {
     let (progress, name) = (Progress::of(context), &record.name);
+    service::disable_others(&progress, layout, record).await?;
     progress.step(format!(
         "Wrote {}, and the certificates in {}.",
         layout.config().display(),

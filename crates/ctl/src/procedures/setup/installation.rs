@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
+use primacy_postgres::services;
 use serde_json::Value;
 
 use super::invitation::{Content, Invitation, Role};
@@ -116,11 +117,23 @@ impl Layout {
 
     /// Writes everything but the configuration.
     pub(super) fn prepare(&self, record: &mut Record) -> Result<(), Failure> {
+        let data = self.data(&record.invitation.cluster);
+        if record.adopted.is_some() {
+            // An adoption that was undone has left this file. The agent would take the server for its own, and restart it too early.
+            let _owner = self.account.assume()?;
+            let backup = data.join("postgresql.conf.backup");
+            if backup.exists() {
+                fs::rename(&backup, backup.with_added_extension("old"))
+                    .map_err(Failure::file("rename", &backup))?;
+            }
+        } else if self.root.is_none() {
+            let own = services::all().into_iter().filter(|it| it.uses(&data));
+            record.pid_file = own.filter_map(|it| it.debian).find_map(|it| it.pid_file);
+        }
         record.save(self, Stage::New)?;
         let invitation = &record.invitation;
         self.write_keys(invitation)?;
         self.account.provide(&self.state(&invitation.cluster))?;
-        let data = self.data(&invitation.cluster);
         for directory in data
             .ancestors()
             .take(2)

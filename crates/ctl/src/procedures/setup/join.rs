@@ -1,21 +1,31 @@
 //! `join`: sets this host up from an invitation, or refreshes one that has joined.
 
+use std::time::Duration;
+
 use primacy_client::observe::facts::failover_report_of;
-use primacy_model::{Cluster, ProblemKind, ReplicationState, slot_name};
+use primacy_model::{Cluster, ProblemKind, ReplicationState, readable_size, slot_name};
 use primacy_net::{ClientOptions, HttpClient};
+use primacy_postgres::Settings;
 use tokio::time::Instant;
 
+use super::adoption::service;
 use super::invitation::{Invitation, Message, Role, endpoint};
 use super::layout::Layout;
+use super::needs::Needs;
+use super::obstacles::Obstacles;
 use super::record::{Record, Stage};
+use super::standby::{self, Standby};
 use super::trial::{self, Trial};
 use super::{config_text, envelope, refresh, rekey, requirements, second_site, votes};
 use crate::Failure;
 use crate::context::Context;
 use crate::embedded::STATUS_TIMEOUT;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, size_of};
+use crate::host::{AGENT_TIMEOUT, LocalMember, bytes_in, size_of};
 use crate::procedures::steps::{Probe, Progress};
+
+/// Maximum time until the agent has tried again after a correction, and its data grows or its problem ends. It covers several passes.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let file = context.options.text("FILE").unwrap_or("-").to_owned();
@@ -46,7 +56,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             layout.adapt_config_to_keys(&record, &progress)?;
         }
     }
-    if !layout.config().exists() {
+    service::disable_others(&progress, &layout, &record).await?;
+    let (is_repeated, has_data) = (layout.config().exists(), has_standby(&layout, &record));
+    if !is_repeated {
+        if record.stage == Stage::New && has_data {
+            take_over_standby(context, &layout, &record).await?;
+        }
         layout.write_config(&mut record, None)?;
     }
     layout.edit_config(|it| config_text::with_contacts(it, &record.invitation))?;
@@ -74,7 +89,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
     let result = match layout.role {
         Role::Router => wait_for_router(&progress, &layout, &record.invitation).await?,
-        _ => take_part(context, &record).await?,
+        _ => take_part(context, &record, has_data, is_repeated).await?,
     };
     record.former_addresses.clear();
     record.save(&layout, Stage::Finished)?;
@@ -87,41 +102,115 @@ async fn admitted(
     layout: &Layout,
     invitation: Invitation,
 ) -> Result<Record, Failure> {
-    let bin_dir = match layout.role {
-        Role::Member => {
-            requirements::locales(&invitation.cluster.locales).await?;
-            requirements::programs(&context.options, Some(invitation.major))
-                .await?
-                .2
-        }
-        _ => None,
-    };
-    let record = Record::new(&context.options, bin_dir, invitation)?;
-    requirements::unused_host(layout, &record)?;
-    let Some(Trial {
-        remote,
-        cluster,
-        _keys,
-    }) = trial::try_cluster(context, layout, &record).await?
-    else {
-        return Ok(record);
-    };
-    if layout.role == Role::Witness && cluster.members.len() < 2 {
-        refuse!("a witness needs two members. Join the second member first");
+    let (options, mut obstacles) = (&context.options, Obstacles::default());
+    let mut found = None;
+    if layout.role == Role::Member {
+        obstacles.note(requirements::locales(&invitation.cluster.locales).await);
+        found = obstacles.note(requirements::programs(options, Some(invitation.major)).await);
     }
+    let (programs, bin_dir) = found
+        .map(|(programs, _, bin_dir)| (programs, bin_dir))
+        .unzip();
+    let record = Record::new(options, bin_dir.flatten(), invitation)?;
+    requirements::examine_host(
+        layout,
+        &record,
+        has_standby(layout, &record),
+        &mut obstacles,
+    )?;
+    match obstacles
+        .note(trial::try_cluster(context, layout, &record).await)
+        .flatten()
+    {
+        Some(trial) if layout.role == Role::Member => {
+            examine_member(
+                context,
+                layout,
+                &record,
+                programs.as_ref(),
+                &trial,
+                &mut obstacles,
+            )
+            .await?
+        }
+        Some(trial) if trial.cluster.members.len() < 2 => {
+            obstacles.add("a witness needs two members. Join the second member first".into())
+        }
+        _ => {}
+    }
+    obstacles.require_none().map(|()| record)
+}
+
+/// Adds the obstacles of a new member that depend on the cluster.
+async fn examine_member(
+    context: &Context,
+    layout: &Layout,
+    record: &Record,
+    programs: Option<&Settings>,
+    trial: &Trial,
+    obstacles: &mut Obstacles,
+) -> Result<(), Failure> {
+    let Trial {
+        remote, cluster, ..
+    } = trial;
     for member in cluster
         .members
         .iter()
-        .filter(|it| layout.role == Role::Member && slot_name(&it.name) == slot_name(&record.name))
+        .filter(|it| slot_name(&it.name) == slot_name(&record.name))
     {
         if remote.get(member, "liveness", STATUS_TIMEOUT).await.is_ok() {
-            refuse!(
+            obstacles.add(format!(
                 "the member {} is running. Choose another name with --name",
                 member.name
-            );
+            ));
         }
     }
-    Ok(record)
+    let data = layout.data(&record.invitation.cluster);
+    let is_copied = !standby::exists(&data);
+    if let Some(programs) = programs.filter(|_| !is_copied) {
+        obstacles.note(Standby::examine(layout, &data, programs, cluster).await);
+    }
+    let needs = async { Needs::of(&trial.leader_session().await?).await };
+    let progress = Progress::of(context);
+    match needs.await {
+        Ok(needs) => {
+            for text in needs.unmet(layout, &data, programs, is_copied).await? {
+                // Before the start, the operator can still give this member settings of its own.
+                match layout.root.is_some() || context.options.is_set("no-start") {
+                    true => progress.step(format!("Warning: {text}.")),
+                    false => obstacles.add(text),
+                }
+            }
+        }
+        // The agent waits for a leader to copy.
+        Err(error) if is_copied => progress.step(format!(
+            "Libraries and directories were not checked: {error}."
+        )),
+        Err(error) => obstacles.add(error.to_string()),
+    }
+    Ok(())
+}
+
+fn has_standby(layout: &Layout, record: &Record) -> bool {
+    layout.role == Role::Member && standby::exists(&layout.data(&record.invitation.cluster))
+}
+
+/// Examines the standby again, because an interrupted command may continue much later, and takes it over.
+async fn take_over_standby(
+    context: &Context,
+    layout: &Layout,
+    record: &Record,
+) -> Result<(), Failure> {
+    let Invitation { cluster, major, .. } = &record.invitation;
+    let (programs, ..) = requirements::programs(&context.options, Some(*major)).await?;
+    let Some(trial) = trial::try_cluster(context, layout, record).await? else {
+        return Ok(());
+    };
+    let standby =
+        Standby::examine(layout, &layout.data(cluster), &programs, &trial.cluster).await?;
+    standby
+        .take_over(&Progress::of(context), layout, record, &trial)
+        .await
 }
 
 async fn wait_for_router(
@@ -162,7 +251,12 @@ async fn wait_for_router(
 }
 
 /// Settles the votes, waits for a member's copy, and returns the verdict. The votes come first, because a copy may take hours.
-async fn take_part(context: &Context, record: &Record) -> Result<String, Failure> {
+async fn take_part(
+    context: &Context,
+    record: &Record,
+    has_data: bool,
+    is_repeated: bool,
+) -> Result<String, Failure> {
     let (remote, target, progress) = (context.connect()?, context.target()?, Progress::of(context));
     let (name, invitation) = (record.name.as_str(), &record.invitation);
     let is_member = invitation.role == Role::Member;
@@ -192,7 +286,8 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
     let has_votes = votes::settle(context, record, &cluster).await?;
     if is_member {
         let local = LocalMember::of(context)?;
-        if record.former_addresses.is_empty() {
+        let (mut grown_at, mut most_bytes) = (Instant::now(), 0);
+        if record.former_addresses.is_empty() && !has_data {
             progress.step("Copying the data.");
         }
         progress
@@ -206,6 +301,17 @@ async fn take_part(context: &Context, record: &Record) -> Result<String, Failure
                         it.is(ProblemKind::CopyFailed) || it.is(ProblemKind::StartFailed)
                     })
                 {
+                    // The problem of an earlier attempt stays published until a later attempt has succeeded.
+                    let bytes = bytes_in(local.data_dir());
+                    if bytes > most_bytes {
+                        (grown_at, most_bytes) = (Instant::now(), bytes);
+                    }
+                    if is_repeated && grown_at.elapsed() < RETRY_TIMEOUT {
+                        return Ok(Probe::Waiting(format!(
+                            "the agent tries again; {} are here",
+                            readable_size(bytes)
+                        )));
+                    }
                     refuse!(
                         "{problem}. The agent keeps trying. Correct that, and run the command again"
                     );

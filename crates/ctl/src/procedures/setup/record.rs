@@ -24,6 +24,8 @@ pub(super) struct Record {
     pub(super) site: Option<String>,
     /// `None` if the agent finds the programs itself.
     pub(super) bin_dir: Option<PathBuf>,
+    /// The `external_pid_file` of Debian's cluster for this data. Without it, `pg_dropcluster` would delete the data of the running server.
+    pub(super) pid_file: Option<PathBuf>,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
     /// Set on the host of `init --adopt`.
@@ -62,6 +64,7 @@ impl Record {
             name: requirements::member_name(options)?,
             site: requirements::site(options)?,
             bin_dir,
+            pid_file: None,
             init: None,
             adopted: None,
             former_addresses: Vec::new(),

@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use primacy_config::Map;
-use primacy_postgres::{Server, Settings};
+use primacy_postgres::{Server, Settings, read_lossy, services};
 use rustix::fs::{Access, access};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::invitation::{Invitation, Role};
 use super::layout::Layout;
+use super::obstacles::Obstacles;
 use super::record::Record;
+use super::sandbox;
 use crate::Failure;
 use crate::cli::Options;
 use crate::error::refuse;
@@ -84,6 +86,7 @@ pub(super) fn site(options: &Options) -> Result<Option<String>, Failure> {
 
 /// Fails unless this host has the locales. PostgreSQL would refuse to start, or to open a database.
 pub(super) async fn locales(names: &[String]) -> Result<(), Failure> {
+    let mut missing = Vec::new();
     for name in names {
         let mut command = tokio::process::Command::new("locale");
         command.arg("charmap").env("LC_ALL", name);
@@ -92,10 +95,14 @@ pub(super) async fn locales(names: &[String]) -> Result<(), Failure> {
             .await
             .is_ok_and(|(_, errors)| !errors.is_empty())
         {
-            refuse!(
-                "this host lacks the locale {name:?}. Install it; `locale -a` lists the present ones"
-            );
+            missing.push(format!("the locale {name:?}"));
         }
+    }
+    if !missing.is_empty() {
+        refuse!(
+            "this host lacks {}. Install what is missing; `locale -a` lists the present locales",
+            missing.join(" and ")
+        );
     }
     Ok(())
 }
@@ -167,13 +174,18 @@ pub(super) async fn programs(
 }
 
 /// Fails unless the role can run here without touching anything that exists, except for an adopted server.
-pub(super) fn unused_host(
+pub(super) fn unused_host(layout: &Layout, record: &Record) -> Result<(), Failure> {
+    let mut obstacles = Obstacles::default();
+    examine_host(layout, record, record.adopted.is_some(), &mut obstacles)?;
+    obstacles.require_none()
+}
+
+/// Adds the files and ports that are in the way of the role. With `keeps_data`, the member takes over the server in its data directory.
+pub(super) fn examine_host(
     layout: &Layout,
-    Record {
-        invitation,
-        adopted,
-        ..
-    }: &Record,
+    Record { invitation, .. }: &Record,
+    keeps_data: bool,
+    obstacles: &mut Obstacles,
 ) -> Result<(), Failure> {
     let Invitation {
         cluster,
@@ -182,54 +194,62 @@ pub(super) fn unused_host(
         ..
     } = invitation;
     if layout.config().exists() {
-        refuse!(
+        obstacles.add(format!(
             "{} exists, and neither `primacy init` nor `primacy join` wrote it. Move it away if it is not in use",
             layout.config().display()
-        );
+        ));
     }
     let data = (*role == Role::Member).then(|| layout.data(cluster));
-    let new_data = data.clone().filter(|_| adopted.is_none());
-    if let Some(used) = new_data.iter().chain([&layout.store(cluster)]).find(|it| {
+    let new_data = data.iter().filter(|_| !keeps_data);
+    for used in new_data.chain([&layout.store(cluster)]).filter(|it| {
         it.read_dir()
             .map_or(it.exists(), |mut it| it.next().is_some())
     }) {
-        refuse!(
-            "{} is not empty. Move it away if its data is not needed",
+        let service = services::all().into_iter().find(|it| it.uses(used));
+        let remedy = service.map_or("Move".into(), |it| format!("Stop {}, and move", it.unit));
+        obstacles.add(format!(
+            "{} is not empty. {remedy} it away if its data is not needed",
             used.display()
-        );
+        ));
     }
-    if let Some(parent) = data
-        .as_deref()
-        .and_then(Path::parent)
-        .filter(|it| !Account::is_unused(it))
-    {
+    if let Some(parent) = data.as_deref().and_then(Path::parent) {
+        if let Some(obstacle) = sandbox::read_only(layout, parent) {
+            obstacles.add(obstacle);
+        }
+        let is_used = !Account::is_unused(parent);
         let _owner = layout.account.assume()?;
-        if access(parent, Access::WRITE_OK).is_err() {
-            refuse!(
+        if is_used && access(parent, Access::WRITE_OK).is_err() {
+            obstacles.add(format!(
                 "{} cannot write in {}, where upgrades and restores put their files. Change its owner, or use a deeper --data-dir",
                 layout.account.name(),
                 parent.display()
-            );
+            ));
         }
     }
-    own_address(layout, address)?;
+    obstacles.note(own_address(layout, address));
+    // The server in the data directory is taken over, or was named above.
+    let own_port: Option<u16> = data.as_ref().and_then(|data| {
+        let text = read_lossy(data.join("postmaster.pid")).ok()?;
+        text.lines().nth(3)?.parse().ok()
+    });
     for port in ports(invitation)
         .into_iter()
-        .filter(|it| adopted.is_none() || *it != cluster.port)
+        .filter(|it| Some(*it) != own_port)
     {
+        // Debian's own server listens only on the loopback, but has the same socket.
+        let socket = layout.sockets().join(format!(".s.PGSQL.{port}"));
         if TcpListener::bind((address.as_str(), port))
             .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
         {
-            refuse!("port {port} of {address} is in use. Stop the program that has it");
+            obstacles.add(format!(
+                "port {port} of {address} is in use. Stop the program that has it"
+            ));
+        } else if data.is_some() && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
+            obstacles.add(format!(
+                "another PostgreSQL uses {}. Stop and disable it; on Debian, `pg_lsclusters` lists it",
+                socket.display()
+            ));
         }
-    }
-    // Debian's own server listens only on the loopback, but has the same socket.
-    let socket = layout.sockets().join(format!(".s.PGSQL.{}", cluster.port));
-    if new_data.is_some() && std::os::unix::net::UnixStream::connect(&socket).is_ok() {
-        refuse!(
-            "another PostgreSQL uses {}. Stop and disable it; on Debian, `pg_lsclusters` lists it",
-            socket.display()
-        );
     }
     Ok(())
 }

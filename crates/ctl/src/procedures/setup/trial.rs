@@ -1,5 +1,6 @@
 //! Tries the certificates of an invitation before anything is installed.
 
+use primacy_client::members::address;
 use primacy_client::{Remote, Target};
 use primacy_model::{Cluster, ConnUrl};
 use primacy_net::{ClientOptions, HttpClient, TlsClientOptions, Verify};
@@ -19,8 +20,24 @@ use crate::sql::libpq::Login;
 pub(super) struct Trial {
     pub(super) remote: Remote,
     pub(super) cluster: Cluster,
+    superuser: Login,
     /// `remote` reads these files.
     pub(super) _keys: TempDir,
+}
+
+impl Trial {
+    pub(super) async fn leader_session(&self) -> Result<Connection, Failure> {
+        let leader = self.cluster.leader_member();
+        let leader = leader.ok_or_else(|| Failure::refused("the cluster has no leader"))?;
+        let session = Connection::open(&address(leader)?, &self.superuser).await;
+        session.map_err(|error| {
+            Failure::refused(format!(
+                "this host cannot log in on the leader {}: {}",
+                leader.name,
+                error.text.trim_end()
+            ))
+        })
+    }
 }
 
 /// Returns a layout whose certificates are in a temporary directory.
@@ -52,7 +69,8 @@ pub(super) async fn try_cluster(
     if layout.role == Role::Router {
         return Ok(None);
     }
-    let remote = context.connect_by(&files::tree(&trial, record))?;
+    let tree = files::tree(&trial, record);
+    let remote = context.connect_by(&tree)?;
     let cluster = remote
         .read(&Target {
             scope: record.invitation.cluster.scope.clone(),
@@ -63,6 +81,7 @@ pub(super) async fn try_cluster(
     Ok(Some(Trial {
         remote,
         cluster,
+        superuser: Login::of_role(&tree, "superuser", &Default::default()),
         _keys,
     }))
 }

@@ -6,7 +6,7 @@
 mod certificate;
 mod plan;
 mod preparation;
-mod service;
+pub(super) mod service;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -173,7 +173,7 @@ async fn take_over(
 }
 
 /// Copies a file to `FILE.before-primacy`, unless an earlier attempt has.
-fn keep_original(owner: &Account, path: &Path) -> Result<(), Failure> {
+pub(super) fn keep_original(owner: &Account, path: &Path) -> Result<(), Failure> {
     let copy = path.with_added_extension("before-primacy");
     if copy.exists() || !path.exists() {
         return Ok(());

@@ -23,7 +23,7 @@ use crate::procedures::setup::keys::Lasting;
 use crate::procedures::setup::layout::Layout;
 use crate::procedures::setup::record::Record;
 use crate::procedures::setup::requirements::CLIENT_NAMES;
-use crate::procedures::setup::{files, first_member, init, requirements};
+use crate::procedures::setup::{files, first_member, init, requirements, sandbox};
 use crate::sql::connection::Connection;
 use crate::web::secrets::may_contain_secret;
 
@@ -70,6 +70,11 @@ impl Preparation {
             || Service::of(data_dir, config_file),
             |_| Service::default(),
         );
+        if let Some(obstacle) = sandbox::forbidden_command(layout, survey.get("archive_command"))
+            .filter(|_| plan::has_archive(&survey))
+        {
+            refuse!("{obstacle}");
+        }
         let variables = layout.etc.join("env.conf");
         if let Some(path) = service.environment().filter(|_| !variables.exists()) {
             refuse!(

@@ -1,20 +1,25 @@
-//! Disables the service that has started an adopted server, without stopping the server.
+//! Disables the other services that would start a member's server, without stopping the server.
 
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use primacy_postgres::backup::run;
 use primacy_postgres::read_lossy;
+use primacy_postgres::services::{self, DROP_IN, OtherService};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use super::keep_original;
 use crate::Failure;
 use crate::host::Account;
+use crate::procedures::setup::invitation::Role;
+use crate::procedures::setup::layout::Layout;
+use crate::procedures::setup::record::Record;
+use crate::procedures::steps::Progress;
 
 /// When the agent restarts PostgreSQL, the unit sees its process end. Its `ExecStop` would then stop the new server.
 const OVERRIDE: &str = "\
-# `primacy init --adopt` has taken over the server of this unit.
+# Primacy runs PostgreSQL in place of this unit.
 [Unit]
 ConditionPathExists=!/etc/primacy/primacy.yml
 
@@ -23,6 +28,64 @@ ExecStop=
 ExecStopPost=
 Restart=no
 ";
+
+/// `pg_ctlcluster stop` ignores `start.conf`. It passes this option to `pg_ctl`, which prints it and fails.
+const PG_CTL_OPTIONS: &str = "\
+# This invalid option keeps pg_ctlcluster from stopping the server.
+pg_ctl_options = '--disabled-because-Primacy-runs-this-server'
+";
+
+/// Disables the services that would start this member's data, or take its socket. An adoption does so in a step of its own.
+pub(in crate::procedures::setup) async fn disable_others(
+    progress: &Progress,
+    layout: &Layout,
+    record: &Record,
+) -> Result<(), Failure> {
+    let is_adopting = record.adopted.iter().any(|it| it.before.is_some());
+    if layout.role != Role::Member || layout.root.is_some() || is_adopting {
+        return Ok(());
+    }
+    let cluster = &record.invitation.cluster;
+    let data = layout.data(cluster);
+    let competes = |it: &OtherService| {
+        // A server that runs beside the member has its real port in another file.
+        let takes_socket = it.debian.as_ref().is_some_and(|it| {
+            it.socket_port == Some(cluster.port) && !it.pid_file.iter().any(|it| it.exists())
+        });
+        it.uses(&data) || it.starts_at_boot && takes_socket
+    };
+    let found = services::all().into_iter().filter(competes);
+    let found = found.map(|it| (it.unit, it.debian.map(|it| it.directory)));
+    for (unit, debian) in found.chain(running_unit(&data).map(|it| (it, None))) {
+        let is_new = !drop_in(&unit).exists();
+        let units = vec![unit.clone()];
+        Service { units, debian }.disable(&layout.account).await?;
+        if is_new {
+            progress.step(format!(
+                "Disabled {unit}, which would start a server with this member's data or port."
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn running_unit(data_dir: &Path) -> Option<String> {
+    let text = read_lossy(data_dir.join("postmaster.pid")).ok()?;
+    let pid: i32 = text.lines().next()?.parse().ok()?;
+    // After a crash, the number may belong to a process of another server.
+    let directory = std::fs::read_link(format!("/proc/{pid}/cwd"));
+    if directory.is_ok_and(|it| Some(it) != data_dir.canonicalize().ok()) {
+        return None;
+    }
+    let group = services::control_group(pid)?;
+    let unit = group.rsplit('/').next()?;
+    // The name of an agent's instance may contain `postgres`.
+    (!unit.starts_with("primacy")).then(|| unit.into())
+}
+
+fn drop_in(unit: &str) -> PathBuf {
+    format!("/etc/systemd/system/{unit}.d/{DROP_IN}").into()
+}
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Service {
@@ -43,24 +106,12 @@ impl Service {
                 it.iter().map(|it| it.to_string_lossy()).join("-")
             )
         });
-        let pid = read_lossy(data_dir.join("postmaster.pid")).unwrap_or_default();
-        let groups = read_lossy(format!(
-            "/proc/{}/cgroup",
-            pid.lines().next().unwrap_or_default()
-        ))
-        .unwrap_or_default();
-        // A server that was started by hand is in the unit of sshd or cron.
-        let is_own = |it: &&str| {
-            it.ends_with(".service") && (it.contains("postgres") || it.contains("pgsql"))
-        };
-        let running = groups
-            .lines()
-            .filter_map(|it| it.rsplit('/').next())
-            .filter(is_own);
+        let others = services::all().into_iter().filter(|it| it.uses(data_dir));
         Service {
             units: of_debian
                 .into_iter()
-                .chain(running.map(String::from))
+                .chain(running_unit(data_dir))
+                .chain(others.map(|it| it.unit))
                 .unique()
                 .collect(),
             debian: debian.map(Path::to_owned),
@@ -89,12 +140,17 @@ impl Service {
             };
             keep_original(&writer, &path)?;
             writer.write(&path, "# Primacy runs this server.\ndisabled\n", 0o644)?;
+            let options = directory.join("pg_ctl.conf");
+            if options.exists() {
+                keep_original(&writer, &options)?;
+                writer.write(&options, PG_CTL_OPTIONS, 0o644)?;
+            }
         }
         for unit in &self.units {
-            let path = format!("/etc/systemd/system/{unit}.d/primacy.conf");
-            Account::current()?.write(Path::new(&path), OVERRIDE, 0o644)?;
+            Account::current()?.write(&drop_in(unit), OVERRIDE, 0o644)?;
         }
-        if !self.units.is_empty() {
+        // With --no-start, the command may prepare an image.
+        if !self.units.is_empty() && Path::new("/run/systemd/system").exists() {
             let mut command = Command::new("systemctl");
             command.arg("daemon-reload");
             run(command).await?;
