@@ -45,6 +45,13 @@ row() {
     IFS=: read -r expected rule <<< "$(sed -n '1s/^# //p' "$mutants/$1.patch")"
     [[ ! $expected =~ with\ (.+) ]] || theme=${BASH_REMATCH[1]}
     build mutant || { echo "$1 does not compile" >&2; return 1; }
+    # Random seeds rarely lose a site of a settled cluster. `make test` shows that these layouts pass without the mutant.
+    if [[ $expected == site-forecast ]]; then
+        "$root/scripts/cargo.sh" test --profile sim --locked --quiet --package primacy-sim --test simulation some_layouts > "$work/output" 2>&1 || true
+        grep -q ': site-forecast at ' "$work/output" || { echo "$1 was not found in the layouts of sites" >&2; return 1; }
+        echo "| \`$1\` |$rule | | | $expected |"
+        return
+    fi
     while true; do
         failure=
         ((spent >= hours)) || failure=$(first_failure $((seed + 1)) $((hours - spent)) "$theme")
