@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::{known_addresses, resolve};
+use crate::{Staggered, known_addresses, resolve};
 
 /// TCP keepalive settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub async fn connect_to(address: &str, timeout: Duration) -> io::Result<TcpStrea
     connect(host, port, None, Instant::now() + timeout).await
 }
 
-/// Connects to the first address of the name that answers; every address gets its share of the time.
+/// Connects to the first address of the name that answers.
 pub(crate) async fn connect(
     host: &str,
     port: u16,
@@ -41,21 +41,14 @@ pub(crate) async fn connect(
 ) -> io::Result<TcpStream> {
     let late = || io::Error::new(io::ErrorKind::TimedOut, "timed out");
     let addresses = resolve(host, port, deadline).await?;
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for (tried, address) in addresses.iter().enumerate() {
-        let now = Instant::now();
-        let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
-        let share = now + deadline.saturating_duration_since(now) / left;
-        match timeout_at(share, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                set_options(&stream, keep_alive)?;
-                return Ok(stream);
-            }
-            Ok(Err(error)) => failure = error,
-            Err(_) => failure = late(),
-        }
+    let attempts = Staggered::new(addresses.iter().copied().map(TcpStream::connect));
+    match timeout_at(deadline, attempts.first_success()).await {
+        Ok(Ok(stream)) => set_options(&stream, keep_alive).map(|()| stream),
+        Ok(Err(mut failures)) => Err(failures
+            .pop()
+            .unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))),
+        Err(_) => Err(late()),
     }
-    Err(failure)
 }
 
 /// Connects to all known addresses of the name in parallel, and returns the first connection. Neither the resolver nor a dead address

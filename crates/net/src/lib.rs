@@ -11,6 +11,7 @@ mod places;
 mod resolve;
 mod server;
 mod srv;
+mod staggered;
 mod tls;
 
 pub use bytes::Bytes;
@@ -27,6 +28,7 @@ pub use server::{
     BodyError, Handler, HangUp, Peer, RequestBody, ServerLimits, is_serving_connection, serve,
 };
 pub use srv::{SrvError, SrvResolver};
+pub use staggered::Staggered;
 pub use tls::{
     Authority, CertificateNames, CertificateSource, Certified, Ciphers, ClientCertificate,
     ClientVerification, Duplex, Encrypted, Passphrase, RelayAcceptor, Roots, ServerRoot, TlsClient,
