@@ -1,19 +1,15 @@
 //! Access to the store from outside the group, for operators' commands.
 
-use std::collections::BTreeSet;
-use std::convert::Infallible;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use itertools::Itertools;
-use parking_lot::Mutex;
-use primacy_dcs::watch::{self, Events};
-use primacy_dcs::{Store, StoreMember, WatchEvent};
+use primacy_dcs::{Store, StoreMember, WatchEvent, watch};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::command::Answer;
@@ -21,22 +17,22 @@ use crate::config::canonical;
 use crate::contacts::Contacts;
 use crate::disk::PersistentState;
 use crate::faults::Faults;
-use crate::handshake::{Identity, Link};
+use crate::handshake::Identity;
 use crate::members::{MemberChange, Membership, everyone};
-use crate::message::{Body, Call, Question, Reply, Request, Response};
-use crate::overview::{Overview, of_newest_group};
+use crate::message::{Body, Call, Reply, Request};
+use crate::overview::{Overview, Standing, of_newest_group};
 use crate::peers::{AskError, Lane, Peers};
+use crate::probes::SILENT_HOST_TIMEOUT;
 use crate::recovery::{self, Remains};
-use crate::server::KEEPALIVE_INTERVAL;
+use crate::remote_watch;
+use crate::replica::Notice;
+use crate::routes::Routes;
 use crate::store::{RaftStore, Route};
 use crate::tls::Tls;
 use crate::watch::event;
 use crate::{RaftConfig, RaftError};
 
-/// Maximum time without a message before a watch tries another member.
-const WATCH_SILENCE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(3);
-
-/// Time between attempts to start a watch or change the group.
+/// Time between attempts to change the group.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time for one step of a change of the group.
@@ -49,14 +45,10 @@ pub struct RaftClient {
 }
 
 struct Outside {
-    peers: Peers,
+    routes: Routes,
     members: Vec<String>,
     /// The host that `store recover` may give an empty store.
     heir: Option<String>,
-    /// Index of the member that receives the next request.
-    current: AtomicUsize,
-    /// For each member, the reason why it rejected this client.
-    rejections: Mutex<Vec<Option<String>>>,
     #[cfg_attr(not(test), expect(dead_code, reason = "tests set them"))]
     faults: Arc<Faults>,
     _stop: DropGuard,
@@ -84,16 +76,12 @@ impl RaftClient {
         let tls = config.tls.as_ref().map(Tls::new).transpose()?.map(Arc::new);
         let identity = Arc::new(Identity::new(config, None).with_tls(tls));
         let peers = Peers::new(identity, stop.clone(), faults.clone());
-        let rejections = Mutex::new(vec![None; members.len()]);
-        let current = AtomicUsize::new(0);
         let _stop = stop.drop_guard();
         Ok(RaftClient {
             outside: Arc::new(Outside {
-                peers,
+                routes: Routes::new(Arc::new(peers)),
                 members,
-                current,
                 heir: own.filter(|_| !config.create),
-                rejections,
                 faults,
                 _stop,
             }),
@@ -115,40 +103,28 @@ impl RaftClient {
         };
         let incomplete =
             |reason| format!("the change is not complete: {reason}. Run the command again");
-        self.insist(None, &request, deadline)
+        self.insist(&self.outside.members, &request, deadline)
             .await?
             .map_err(incomplete)
     }
 
-    /// Repeats a request to one member, or to any, until it is carried out. The outer error is a refusal, and the inner one is the
+    /// Repeats a request to any of the hosts until it is carried out. The outer error is a refusal, and the inner one is the
     /// last failure before the deadline.
     async fn insist(
         &self,
-        only: Option<&str>,
+        hosts: &[String],
         request: &Request,
         deadline: Instant,
     ) -> Result<Result<(), String>, String> {
-        let mut denials = BTreeSet::new();
         loop {
-            let (which, any) = self.outside.member();
-            let (peers, member) = (&self.outside.peers, only.unwrap_or(any));
             let attempt = deadline.min(Instant::now() + CHANGE_TIMEOUT);
-            let reason = match peers.ask(member, Lane::Calls, request, attempt).await {
+            let reason = match self.outside.routes.send_once(hosts, request, attempt).await {
                 Ok(Reply::Answer(Answer::Noted)) => return Ok(Ok(())),
-                // Another host may have the former address of a member.
-                Err(AskError::Denied(reason)) if only.is_none() && denials.insert(which) => {
-                    self.outside.try_next(which);
-                    reason
-                }
                 Ok(Reply::Answer(Answer::Refused { reason })) | Err(AskError::Denied(reason)) => {
                     return Err(reason);
                 }
-                Ok(Reply::Unavailable { reason } | Reply::Lost { reason }) => reason,
                 Ok(_) => "the reply does not fit the request".into(),
-                Err(error) => {
-                    self.outside.try_next(which);
-                    error.to_string()
-                }
+                Err(error) => error.to_string(),
             };
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Ok(Err(reason));
@@ -189,7 +165,7 @@ impl RaftClient {
             group: remains.group.clone(),
             lost: remains.lost.clone(),
         };
-        let survivor = Some(remains.survivor.as_str());
+        let survivor = std::slice::from_ref(&remains.survivor);
         self.insist(survivor, &request, deadline).await?
     }
 
@@ -215,119 +191,52 @@ impl RaftClient {
 }
 
 impl Outside {
-    fn member(&self) -> (usize, &str) {
-        let which = self.current.load(Ordering::Relaxed) % self.members.len();
-        (which, &self.members[which])
-    }
-
-    fn try_next(&self, after: usize) {
-        self.current
-            .store((after + 1) % self.members.len(), Ordering::Relaxed);
-    }
-
-    /// Records or clears a member's rejection. Returns all reasons once every member has rejected this client.
-    fn denied(&self, which: usize, message: Option<String>) -> Option<String> {
-        let mut rejections = self.rejections.lock();
-        rejections[which] = message;
-        rejections
-            .iter()
-            .cloned()
-            .collect::<Option<Vec<_>>>()
-            .map(|all| all.join("; "))
-    }
-
-    /// Appends the reasons for which members have refused this client.
-    fn with_rejections(&self, reason: String) -> String {
-        let rejections = self.rejections.lock();
-        rejections
-            .iter()
-            .flatten()
-            .fold(reason, |all, rejection| format!("{all}; {rejection}"))
-    }
-
-    /// Watches one member until the connection fails. Starts with `Resync`, because earlier changes may have been missed.
-    async fn follow(
-        &self,
-        member: &str,
-        prefix: &str,
-        events: &Events,
-    ) -> Result<Infallible, AskError> {
-        let lost = |reason: &str| AskError::Lost(format!("{member}: {reason}"));
-        let Link {
-            mut receiver,
-            mut sender,
-            ..
-        } = self.peers.dial(member).await?;
-        let request = Request::Watch {
-            prefix: prefix.to_owned(),
-        };
-        let question = Question {
-            id: 0,
-            budget_ms: 0,
-            request,
-        };
-        sender
-            .send(&question)
-            .await
-            .map_err(|error| lost(&error.to_string()))?;
-        let mut begun = false;
-        loop {
-            let Response { reply, .. } = timeout(WATCH_SILENCE_TIMEOUT, receiver.receive())
-                .await
-                .map_err(|_| lost("the watch timed out"))?
-                .map_err(|error| lost(&error.to_string()))?;
-            if !begun {
-                begun = true;
-                events.report(WatchEvent::Resync).await;
-            }
-            let event = match reply {
-                Reply::Changed(change) => event(&change),
-                Reply::Resync => WatchEvent::Resync,
-                Reply::Alive => continue,
-                Reply::Unavailable { reason } => return Err(AskError::NotSent(reason)),
-                _ => return Err(lost("the reply does not fit the request")),
-            };
-            events.report(event).await;
-        }
-    }
-}
-
-impl Outside {
     /// Requests the persistent state of each member. Also returns the newest membership that any of them knows.
-    async fn standings(
-        &self,
-        deadline: Instant,
-    ) -> (Vec<(String, Option<PersistentState>)>, Option<Membership>) {
+    async fn standings(&self, deadline: Instant) -> (Vec<Standing>, Option<Membership>) {
+        of_newest_group(&self.probe(deadline).await)
+    }
+
+    /// Returns the response of each host, also of those that are not members.
+    async fn probe(&self, deadline: Instant) -> Vec<Standing> {
         let ask = |member: String| async move {
             let asked = self
+                .routes
                 .peers
                 .ask(&member, Lane::Calls, &Request::Probe, deadline);
-            let standing = match timeout_at(deadline, asked).await {
-                Ok(Ok(Reply::Standing(standing))) => Some(*standing),
-                _ => None,
-            };
-            (member, standing)
+            match asked.await {
+                Ok(Reply::Standing(standing)) => (member, Some(*standing)),
+                _ => (member, None),
+            }
         };
-        let mut asked = self.members.clone();
-        let mut pending: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
-        let mut answers = Vec::new();
+        let mut answers: BTreeMap<String, Option<PersistentState>> =
+            self.members.iter().map(|it| (it.clone(), None)).collect();
+        let mut pending: FuturesUnordered<_> = self.members.iter().cloned().map(ask).collect();
+        let mut limit = deadline;
         // The address of a former member must neither use up the time of a new one, nor delay the result.
-        while let Some(answer) = pending.next().await {
-            answers.push(answer);
-            let (standings, Some(newest)) = of_newest_group(&answers) else {
+        while let Ok(Some((host, standing))) = timeout_at(limit, pending.next()).await {
+            answers.insert(host, standing);
+            let (standings, Some(newest)) = of_newest_group(&Vec::from_iter(answers.clone()))
+            else {
                 continue;
             };
-            if standings.iter().all(|it| it.1.is_some()) {
+            let missing = standings.iter().filter(|it| it.1.is_none()).collect_vec();
+            if missing.is_empty() {
                 break;
             }
+            let misses_them =
+                |other: &PersistentState| missing.iter().all(|it| other.silent.contains(&it.0));
+            limit = match answers.values().flatten().all(misses_them) {
+                true => deadline.min(Instant::now() + SILENT_HOST_TIMEOUT),
+                false => deadline,
+            };
             for member in everyone(&newest) {
-                if !asked.contains(&member) {
-                    asked.push(member.clone());
+                if let Entry::Vacant(unasked) = answers.entry(member.clone()) {
+                    unasked.insert(None);
                     pending.push(ask(member));
                 }
             }
         }
-        of_newest_group(&answers)
+        answers.into_iter().collect()
     }
 }
 
@@ -338,48 +247,28 @@ impl Route for RaftClient {
     }
 
     async fn attempt(&self, body: Body, deadline: Instant) -> Result<Reply, AskError> {
-        let (which, member) = self.outside.member();
-        let request = Request::Call(Call {
+        let call = Call {
             body,
             forwarded: false,
             group: None,
-        });
-        let reply = self
-            .outside
-            .peers
-            .ask(member, Lane::Calls, &request, deadline)
-            .await;
-        if !matches!(reply, Ok(Reply::Items(_) | Reply::Answer(_))) {
-            self.outside.try_next(which);
-        }
-        match reply {
-            Err(AskError::Denied(message)) => {
-                match self.outside.denied(which, Some(message.clone())) {
-                    Some(all) => Err(AskError::Denied(all)),
-                    None => Err(AskError::NotSent(message)),
-                }
-            }
-            // A member that is down must not hide that another one refuses the password.
-            Err(AskError::NotSent(reason)) => {
-                self.outside.denied(which, None);
-                Err(AskError::NotSent(self.outside.with_rejections(reason)))
-            }
-            other => {
-                self.outside.denied(which, None);
-                other
-            }
-        }
+        };
+        let Outside {
+            routes, members, ..
+        } = &*self.outside;
+        routes.call(members, call, deadline).await
     }
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
         let (outside, prefix) = (self.outside.clone(), prefix.to_owned());
         watch::spawn(|events| async move {
+            let report = |notice| {
+                events.report(match notice {
+                    Notice::Changed(change) => event(&change),
+                    Notice::Replaced => WatchEvent::Resync,
+                })
+            };
             loop {
-                let (which, member) = outside.member();
-                let Err(error) = outside.follow(member, &prefix, &events).await;
-                tracing::debug!("raft: watch of {prefix}: {error}");
-                outside.try_next(which);
-                sleep(RETRY_DELAY).await;
+                remote_watch::follow(&outside.routes, &outside.members, &prefix, report).await;
             }
         })
     }

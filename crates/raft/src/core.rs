@@ -1,8 +1,8 @@
 //! A member's shared state and request handling.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use openraft::error::{ClientWriteError, RaftError};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -23,9 +23,11 @@ use crate::level;
 use crate::members::{self, MemberChange, Membership, everyone};
 use crate::message::{Body, Call, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
+use crate::probes::Probes;
 use crate::recovery;
 use crate::replica::{Notice, Replica};
 use crate::reports::ProblemLog;
+use crate::routes::Routes;
 use crate::types::{LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
@@ -42,13 +44,13 @@ pub(crate) struct Core {
     pub(crate) learned: Mutex<Contacts>,
     /// `raft.create`.
     pub(crate) may_create: bool,
-    /// The last response of each host to a probe.
-    pub(crate) responses: Mutex<BTreeMap<String, (Instant, PersistentState)>>,
+    pub(crate) probes: Arc<Probes>,
     /// The members of the group, if it runs without this host. This host then forwards its requests to them.
     pub(crate) outside: Mutex<Option<Vec<String>>>,
     pub(crate) identity: Arc<Identity>,
     pub(crate) incarnation: RwLock<Arc<Incarnation>>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) routes: Routes,
     /// Set while this member leads and may serve requests.
     pub(crate) epoch: Mutex<Option<LeaderEpoch>>,
     /// The member's file was lost or old, and the member has not caught up.
@@ -208,6 +210,7 @@ impl Core {
             replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
             group_level: incarnation.replica.read(|state| state.level),
+            silent: self.probes.silent_for(Duration::ZERO),
             site: self.site.lock().clone(),
             release: Some(env!("CARGO_PKG_VERSION").into()),
             ..incarnation.disk.standing()?
@@ -273,40 +276,23 @@ impl Core {
         if let Some(raft) = incarnation.raft.get().filter(|_| leads) {
             return members::change(self, raft, &change).await;
         }
-        let others = match self.leader().filter(|leader| *leader != self.addr) {
-            _ if forwarded => Vec::new(),
-            Some(leader) => vec![leader],
-            None => self.outside.lock().clone().unwrap_or_default(),
+        let voters = self.outside.lock().clone();
+        let request = Request::ChangeMembers {
+            change,
+            forwarded: voters.is_none(),
         };
-        let forwarded = self.outside.lock().is_none();
-        self.ask_first(
-            &others,
-            &Request::ChangeMembers { change, forwarded },
-            deadline,
-        )
-        .await
-    }
-
-    /// Forwards the request to the first of these members that can handle it.
-    async fn ask_first(&self, others: &[String], request: &Request, deadline: Instant) -> Reply {
-        let (mut last, mut denials) = (self.no_leader(), 0);
-        for other in others {
-            last = match self.peers.ask(other, Lane::Calls, request, deadline).await {
-                Ok(Reply::Unavailable { reason }) => unavailable(reason),
-                Ok(reply) => return reply,
-                Err(AskError::Lost(reason)) => return Reply::Lost { reason },
-                // One denial may come from the former address of a member.
-                Err(AskError::Denied(reason)) if request.level() > 0 => {
-                    denials += 1;
-                    if denials == others.len() {
-                        return refused(reason);
-                    }
-                    unavailable(reason)
-                }
-                Err(error) => unavailable(error),
-            };
-        }
-        last
+        let result = match (voters, self.leader().filter(|it| *it != self.addr)) {
+            (Some(voters), _) if !forwarded => {
+                self.routes.send_once(&voters, &request, deadline).await
+            }
+            (None, Some(leader)) if !forwarded => {
+                self.peers
+                    .ask(&leader, Lane::Calls, &request, deadline)
+                    .await
+            }
+            _ => return self.no_leader(),
+        };
+        relayed(&request, result)
     }
 
     /// Avoids the words "no leader", which operators would read as a statement about the primary.
@@ -327,9 +313,8 @@ impl Core {
         }
         let outside = self.outside.lock().clone();
         if let Some(others) = outside.filter(|_| !call.forwarded) {
-            return self
-                .ask_first(&others, &Request::Call(call), deadline)
-                .await;
+            let result = self.routes.call(&others, call.clone(), deadline).await;
+            return relayed(&Request::Call(call), result);
         }
         if let Some(reason) = self.obstacle() {
             return Reply::Unavailable { reason };
@@ -379,7 +364,7 @@ impl Core {
             other.await.is_ok()
         };
         tokio::select! {
-            reply = self.ask_first(std::slice::from_ref(&leader), &request, deadline) => reply,
+            result = self.peers.ask(&leader, Lane::Calls, &request, deadline) => relayed(&request, result),
             true = replaced => Reply::Lost {
                 reason: format!("{leader} was replaced as the leader before it responded"),
             },
@@ -509,6 +494,16 @@ pub(crate) async fn propose_at_level(
         Err(_) => Err(Reply::Lost {
             reason: "no majority confirmed the write in time".into(),
         }),
+    }
+}
+
+/// Returns the reply to a request that was forwarded with this result.
+fn relayed(request: &Request, result: Result<Reply, AskError>) -> Reply {
+    match result {
+        Ok(reply) => reply,
+        Err(AskError::Lost(reason)) => Reply::Lost { reason },
+        Err(AskError::Denied(reason)) if request.level() > 0 => refused(reason),
+        Err(error) => unavailable(error),
     }
 }
 

@@ -103,6 +103,9 @@ pub(crate) struct PersistentState {
     /// The former groups that the member's group has replaced.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) replaced: BTreeSet<String>,
+    /// The hosts that have not answered the member's last probe.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) silent: BTreeSet<String>,
 }
 
 impl PersistentState {

@@ -57,7 +57,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use itertools::Itertools;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::RaftError;
 use crate::config::node_id;
@@ -66,15 +66,10 @@ use crate::disk::{Disk, PersistentState};
 use crate::level;
 use crate::log::blocking;
 use crate::members;
-use crate::message::{Reply, Request};
-use crate::peers::Lane;
 use crate::types::{LogId, Raft, Vote};
 
 /// Time between rounds of probes while the member waits to join.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Maximum time to wait for the response to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -375,7 +370,7 @@ async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
     core.set_obstacle(Some(reason));
     core.set_outside(Some(group));
     sleep(EXCHANGE_INTERVAL).await;
-    // This host receives no log entries, so its watchers must read the store again.
+    // The watched voter may have become silent. The next read notices that, and moves the watch.
     core.incarnation().replica.announce_replacement();
 }
 
@@ -421,20 +416,7 @@ pub(crate) async fn ask(
 ) -> Vec<(String, Option<PersistentState>)> {
     let others = members.into_iter().filter(|member| *member != core.addr);
     join_all(others.map(async |member| {
-        let deadline = Instant::now() + PROBE_TIMEOUT;
-        let answer = core
-            .peers
-            .ask(&member, Lane::Calls, &Request::Probe, deadline)
-            .await;
-        let standing = match answer {
-            Ok(Reply::Standing(standing)) => {
-                core.responses
-                    .lock()
-                    .insert(member.clone(), (Instant::now(), (*standing).clone()));
-                Some(*standing)
-            }
-            _ => None,
-        };
+        let standing = core.probes.ask(&core.peers, &member).await;
         (member, standing)
     }))
     .await

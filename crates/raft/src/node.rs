@@ -28,8 +28,10 @@ use crate::network::Network;
 use crate::overview::Observer;
 use crate::peers::Peers;
 use crate::reign;
+use crate::remote_watch;
 use crate::replica::Replica;
 use crate::reports::ProblemLog;
+use crate::routes::Routes;
 use crate::server;
 use crate::store::RaftStore;
 use crate::tls::Tls;
@@ -104,17 +106,19 @@ impl RaftNode {
         let identity = Arc::new(Identity::new(&config, Some(&addr)).with_tls(tls.clone()));
         let faults = Arc::new(Faults::default());
         let contacts = Contacts::read(&config);
+        let peers = Arc::new(Peers::new(identity.clone(), stop.clone(), faults.clone()));
         let core = Arc::new(Core {
             addr,
             site: Mutex::default(),
             configured: members,
             learned: Mutex::new(contacts.clone()),
             may_create: config.create,
-            responses: Mutex::default(),
+            probes: Arc::default(),
             outside: Mutex::default(),
             identity: identity.clone(),
             incarnation: RwLock::new(incarnation),
-            peers: Arc::new(Peers::new(identity.clone(), stop.clone(), faults.clone())),
+            routes: Routes::new(peers.clone()),
+            peers,
             epoch: Mutex::new(None),
             recovering: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
@@ -365,7 +369,10 @@ fn unreadable(disk: &Disk, error: &DiskError) -> RaftError {
 }
 
 async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> {
-    let may_create = join::consult(&core).await?;
+    let may_create = tokio::select! {
+        result = join::consult(&core) => result?,
+        never = remote_watch::relay(&core) => match never {},
+    };
     let incarnation = core.incarnation();
     let fatal = |error: &dyn std::error::Error| RaftError::Core {
         reason: error.to_string(),

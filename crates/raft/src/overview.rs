@@ -20,7 +20,7 @@ const FIRST_RELEASE: &str = "0.1.0";
 const RESPONSE_MAX_AGE: Duration = Duration::from_secs(4);
 
 /// The response of a host to a probe, if there was one.
-type Standing = (String, Option<PersistentState>);
+pub(crate) type Standing = (String, Option<PersistentState>);
 
 /// Returns the newest membership that any host knows, and the response of each of its members.
 pub(crate) fn of_newest_group(answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
@@ -65,7 +65,7 @@ impl Observer {
     /// Uses the responses of the regular exchange, and asks only the members that have missed it.
     pub async fn overview(&self) -> Overview {
         let recent = || {
-            let responses = self.0.responses.lock().clone().into_iter();
+            let responses = self.0.probes.responses.lock().clone().into_iter();
             let responses = responses.filter(|(_, (at, _))| at.elapsed() < RESPONSE_MAX_AGE);
             let mut answers: Vec<Standing> = responses
                 .map(|(address, (_, state))| (address, Some(state)))

@@ -82,7 +82,12 @@ impl Replica {
 
     /// Makes every watcher read the store again.
     pub(crate) fn announce_replacement(&self) {
-        let _ = self.notices.send(Notice::Replaced);
+        self.announce(Notice::Replaced);
+    }
+
+    pub(crate) fn announce(&self, notice: Notice) {
+        // There may be no watchers.
+        let _ = self.notices.send(notice);
     }
 
     pub(crate) fn subscribe(&self) -> broadcast::Receiver<Notice> {
@@ -111,8 +116,7 @@ impl Replica {
 
     fn notify(&self, events: Vec<Event>) {
         for event in events {
-            // There may be no watchers.
-            let _ = self.notices.send(Notice::Changed(Arc::new(event)));
+            self.announce(Notice::Changed(Arc::new(event)));
         }
     }
 }

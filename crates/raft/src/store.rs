@@ -21,12 +21,10 @@ use crate::detour;
 use crate::machine::Item;
 use crate::message::{Body, Reply};
 use crate::peers::AskError;
+use crate::routes::RETRY_DELAY;
 use crate::watch::entry;
 
 const KIND: &str = "raft";
-
-/// Time between attempts. An election spans several of them.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for a response before the request is sent again. It is longer than an election, so the next attempt reaches the new
 /// leader.

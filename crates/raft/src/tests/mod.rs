@@ -10,6 +10,7 @@ mod machine;
 mod members;
 mod recovery;
 mod security;
+mod silence;
 mod storage;
 mod timings;
 mod tls;
@@ -82,6 +83,22 @@ impl TestGroup {
 
     async fn start(&mut self, number: usize) {
         self.nodes[number] = Some(RaftNode::start(self.config(number)).await.unwrap());
+    }
+
+    /// Starts a further host as `join` does, without a vote. It knows only the hosts before it.
+    async fn start_outside(&mut self) -> usize {
+        let (number, mut new) = (self.addrs.len(), TestGroup::new(1));
+        self.addrs.append(&mut new.addrs);
+        self.dirs.append(&mut new.dirs);
+        let config = RaftConfig {
+            create: false,
+            ..self.config(number)
+        };
+        self.nodes
+            .push(Some(RaftNode::start(config).await.unwrap()));
+        let core = self.node(number).core();
+        eventually("a route to the voters", || core.is_outside().then_some(())).await;
+        number
     }
 
     async fn stop(&mut self, number: usize) {

@@ -1,0 +1,32 @@
+//! A voter drops all packets.
+
+use primacy_dcs::{Condition, Outcome, WatchEvent};
+use tokio::time::{Instant, timeout_at};
+
+use super::{TestGroup, put, set, short, soon};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_without_a_vote_writes_and_watches_without_any_one_voter() {
+    let mut group = TestGroup::started(3).await;
+    let outside = group.start_outside().await;
+    let store = group.store(outside);
+    for silent in 0..3 {
+        group.cut(silent, true);
+        let key = format!("/k/{silent}");
+        // A second application would fail the condition.
+        let result = store
+            .write(put(&key, "once", Condition::Absent), soon())
+            .await;
+        assert!(matches!(result, Ok(Outcome::Done(_))), "{result:?}");
+
+        let (mut events, deadline) = (store.watch(&key), soon());
+        loop {
+            set(&*group.store((silent + 1) % 3), &key, "changed").await;
+            if let Ok(Some(WatchEvent::Put(_))) = timeout_at(short(), events.recv()).await {
+                break;
+            }
+            assert!(Instant::now() < deadline, "the watch reports no change");
+        }
+        group.cut(silent, false);
+    }
+}
