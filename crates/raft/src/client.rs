@@ -143,17 +143,10 @@ impl RaftClient {
     /// # Errors
     /// Why there is nothing to recover, or nothing to recover from.
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
-        let (standings, membership) = self.outside.standings(deadline).await;
-        let Some(membership) = membership else {
-            let remains = self
-                .outside
-                .heir
-                .as_ref()
-                .and_then(|own| recovery::without_data(own, &standings));
-            return remains
-                .ok_or_else(|| "no member of the store responds that knows its members".into());
-        };
-        recovery::assess(&membership, &standings)
+        recovery::remains(
+            self.outside.heir.as_deref(),
+            &self.outside.probe(deadline).await,
+        )
     }
 
     /// Requests that the survivor create a new group with its data, without the lost members.

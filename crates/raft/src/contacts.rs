@@ -20,11 +20,14 @@ const FORMAT: u32 = 1;
 /// Time between two comparisons with the file. The members exchange their addresses equally often.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum time for which a silent caller is remembered. If it returns later, it calls again.
+pub(crate) const CALLER_MAX_AGE: Duration = Duration::from_secs(3600);
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contacts {
     pub(crate) group: Option<String>,
     pub(crate) members: BTreeSet<String>,
-    /// The hosts that have called while this one knew no other member. Only they can report that its group was replaced.
+    /// The hosts that have called this one. Any of them may get the votes, or replace the group, while this host is away.
     pub(crate) callers: BTreeSet<String>,
 }
 

@@ -1,5 +1,6 @@
 //! A member's shared state and request handling.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use crate::clock::LeaderEpoch;
 use crate::command::{Action, Answer, Command};
 use crate::config::node_id;
-use crate::contacts::Contacts;
+use crate::contacts::{CALLER_MAX_AGE, Contacts};
 use crate::disk::{Disk, DiskError, PersistentState};
 use crate::faults::Faults;
 use crate::handshake::Identity;
@@ -44,6 +45,8 @@ pub(crate) struct Core {
     pub(crate) learned: Mutex<Contacts>,
     /// `raft.create`.
     pub(crate) may_create: bool,
+    /// See [`crate::given_up`]. It is also in the file, unless the disk fails.
+    pub(crate) given_up: Mutex<BTreeSet<String>>,
     pub(crate) probes: Arc<Probes>,
     /// The members of the group, if it runs without this host. This host then forwards its requests to them.
     pub(crate) outside: Mutex<Option<Vec<String>>>,
@@ -142,7 +145,7 @@ impl Core {
 
     async fn take_part(&self, raft: &Raft, request: Request) -> Reply {
         match request {
-            Request::Append { group, rpc } => match self.foreign(group.as_deref()) {
+            Request::Append { group, rpc } => match self.follow(group).await {
                 Some(reason) => unavailable(reason),
                 None => raft
                     .append_entries(rpc)
@@ -157,7 +160,12 @@ impl Core {
                 ),
                 None => raft.vote(rpc).await.map_or_else(unavailable, Reply::Voted),
             },
-            Request::Snapshot { vote, meta, state } => match self.foreign(state.group.as_deref()) {
+            Request::Snapshot {
+                group,
+                vote,
+                meta,
+                state,
+            } => match self.follow(group.or_else(|| state.group.clone())).await {
                 Some(reason) => unavailable(reason),
                 None => raft
                     .install_full_snapshot(
@@ -188,8 +196,21 @@ impl Core {
                 .is_ok_and(|standing| candidate >= standing.recovering)
     }
 
+    /// Takes the name of a leader's group, or returns why this member refuses that leader. The name cannot come from the log, because
+    /// that begins with the name of the former group after a recovery.
+    async fn follow(&self, group: Option<String>) -> Option<String> {
+        if let Some(reason) = self.foreign(group.as_deref()) {
+            return Some(reason);
+        }
+        let saved = self.incarnation().replica.name_group(group?).await;
+        saved.err().map(|error| error.to_string())
+    }
+
     /// Members whose files come from different groups must not mix their logs.
     fn foreign(&self, theirs: Option<&str>) -> Option<String> {
+        if self.is_given_up(theirs) {
+            return Some("an operator has given up this store, and replaced it".into());
+        }
         let ours = self.incarnation().replica.group()?;
         let theirs = theirs.filter(|theirs| *theirs != ours)?;
         let reason = format!(
@@ -210,6 +231,7 @@ impl Core {
             replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
             group_level: incarnation.replica.read(|state| state.level),
+            given_up: self.given_up.lock().clone(),
             silent: self.probes.silent_for(Duration::ZERO),
             site: self.site.lock().clone(),
             release: Some(env!("CARGO_PKG_VERSION").into()),
@@ -229,23 +251,20 @@ impl Core {
     /// Records the addresses in the newest of these memberships.
     pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a PersistentState>) {
         let known = known.filter_map(|it| Some((it, it.membership.as_ref()?)));
-        // The log of a group that has replaced another one may be shorter.
-        if let Some((state, newest)) =
-            known.max_by_key(|(state, membership)| (state.replaced.len(), *membership.log_id()))
-        {
+        if let Some((state, newest)) = known.max_by_key(|(_, membership)| *membership.log_id()) {
             let mut learned = self.learned.lock();
             learned.members = everyone(newest).into_iter().collect();
             learned.group.clone_from(&state.group);
-            if learned.members.len() > 1 {
-                learned.callers.clear();
-            }
+            learned.callers = &learned.callers - &self.probes.silent_for(CALLER_MAX_AGE);
         }
     }
 
     fn note_caller(&self, caller: Option<&str>) {
-        let mut learned = self.learned.lock();
-        if !self.may_create && learned.members.iter().all(|it| *it == self.addr) {
-            learned.callers.extend(caller.map(str::to_owned));
+        if !self.may_create {
+            self.learned
+                .lock()
+                .callers
+                .extend(caller.map(str::to_owned));
         }
     }
 
@@ -254,6 +273,12 @@ impl Core {
         if let (Some(_), Some(membership)) = (self.incarnation().replica.group(), self.membership())
         {
             self.identity.set_group(everyone(&membership));
+        } else if !self.may_create {
+            // Two hosts without a vote have different partners, and would refuse each other.
+            let members = Vec::from_iter(self.learned.lock().members.clone());
+            if !members.is_empty() {
+                self.identity.set_group(members);
+            }
         }
     }
 

@@ -1,6 +1,7 @@
-//! Sends a member's own requests to the other members while its disk is full or hangs. Its agent keeps its leases that way.
+//! Sends a member's own requests to the other members while its disk is full or hangs, or while it copies the log. Its agent keeps its
+//! leases that way.
 //!
-//! Such a member cannot save a vote, so it cannot learn the leader. It asks all members, and only the leader of its own group serves the
+//! Such a member may not know the leader. It asks all members, and only the leader of its own group serves the
 //! request. A change that arrives by two routes is applied once, because both copies have the same id.
 
 use std::sync::atomic::Ordering;
@@ -57,8 +58,9 @@ pub(crate) async fn call(core: &Core, body: Body, deadline: Instant) -> Reply {
 
 fn is_needed(core: &Core) -> bool {
     let hangs = core.incarnation().disk.write_duration() > WRITE_TIMEOUT;
-    // The group of a member that is outside may have been replaced, and must not be used then.
-    (hangs || core.has_failed.load(Ordering::Relaxed)) && !core.is_outside()
+    let lacks_leader =
+        hangs || core.has_failed.load(Ordering::Relaxed) || core.recovering.load(Ordering::Relaxed);
+    lacks_leader && !core.is_outside() && !core.has_given_up_data()
 }
 
 /// Returns the leader's response, or [`Reply::Lost`]. `None`: no member has applied the request.

@@ -103,6 +103,9 @@ pub(crate) struct PersistentState {
     /// The former groups that the member's group has replaced.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) replaced: BTreeSet<String>,
+    /// The replaced groups that the host has recorded. Unlike `replaced`, this does not mean that it is a member of the new group.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) given_up: BTreeSet<String>,
     /// The hosts that have not answered the member's last probe.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) silent: BTreeSet<String>,
@@ -324,6 +327,12 @@ impl Disk {
     /// `former` names the group that it replaces, if the file does not.
     pub(crate) fn create_group(&self, group: &str, former: Option<&str>) -> Result<(), DiskError> {
         let (vote, last) = (self.vote()?, self.last_log()?);
+        let mut given_up = self.given_up()?;
+        given_up.extend(
+            self.group()?
+                .or(former.map(str::to_owned))
+                .filter(|it| it != group),
+        );
         let id = node_id(&self.member);
         let terms = [
             vote.map(|vote| vote.leader_id.term),
@@ -357,8 +366,42 @@ impl Disk {
             drop(log);
             put(txn, "vote", &Vote::new(term, id))?;
             put(txn, "recovering", &None::<LogId>)?;
+            put(txn, "given_up", &given_up)?;
             put(txn, "group", &group)
         })
+    }
+
+    /// The groups that an operator has replaced: see [`crate::given_up`].
+    pub(crate) fn given_up(&self) -> Result<BTreeSet<String>, DiskError> {
+        Ok(self.get("given_up")?.unwrap_or_default())
+    }
+
+    pub(crate) fn save_given_up(&self, groups: &BTreeSet<String>) -> Result<(), DiskError> {
+        self.write(|txn| put(txn, "given_up", groups))
+    }
+
+    /// Copies the file, and then removes the group's data from it. Unlike a move, this has no moment without the record of `given_up`.
+    pub(crate) fn set_aside(&self, given_up: &BTreeSet<String>) -> Result<(), DiskError> {
+        if self.standing()?.is_fresh() && self.group()?.is_none() {
+            return Ok(());
+        }
+        let copy = self.path.with_extension("former");
+        self.with_writer(|_| {
+            fs::copy(&self.path, &copy)?;
+            Ok(File::open(&copy)?.sync_all()?)
+        })?;
+        self.write(|txn| {
+            txn.delete_table(LOG)?;
+            txn.open_table(LOG)?;
+            txn.open_table(META)?.retain(|key, _| key == "header")?;
+            put(txn, "given_up", given_up)
+        })?;
+        tracing::info!(
+            "raft: the former data of {} is now in {}",
+            self.member,
+            copy.display()
+        );
+        Ok(())
     }
 
     /// Records that the member has caught up.

@@ -56,6 +56,9 @@ pub enum RaftError {
         #[source]
         source: std::io::Error,
     },
+    /// The data in the file must not be used again.
+    #[error("{reason}")]
+    Obsolete { reason: &'static str },
     /// The consensus core did not start or has died.
     #[error("the raft core stopped: {reason}")]
     Core { reason: String },

@@ -50,7 +50,6 @@
 //! - Members of release 0.1.0 neither count nor exchange changes, but they report their log and vote.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -63,6 +62,7 @@ use crate::RaftError;
 use crate::config::node_id;
 use crate::core::Core;
 use crate::disk::{Disk, PersistentState};
+use crate::given_up;
 use crate::level;
 use crate::log::blocking;
 use crate::members;
@@ -77,6 +77,11 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const NO_STORE: &str = "this host has no data of the store, and reaches no host that has. Start one. If all are lost permanently, \
     run `primacy store recover`";
 
+const NO_SUCCESSOR: &str = "the former store was given up, and this host reaches no member of the new one. Start one. If all are \
+    lost permanently, stop all hosts and move away the files in raft.data_dir, to start with an empty store";
+
+const GIVEN_UP: &str = "its store was given up by an operator, and replaced by a new one";
+
 /// Whether and how the member may join.
 #[derive(Debug, PartialEq, Eq)]
 enum JoinDecision {
@@ -89,12 +94,11 @@ enum JoinDecision {
         /// The entry to catch up with; `None` if this member has everything that any other has.
         target: Option<LogId>,
     },
-    /// This member was just added as a learner, and has no vote or entries yet.
-    Learn,
+    /// This member was just added as a learner, and has no vote or entries yet. It must not stand for election before it has this entry:
+    /// the log may begin with a time in which its address was the only voter.
+    Learn(Option<LogId>),
     /// The group consists of these members, and does not include this one.
     Outside(Vec<String>),
-    /// An operator has replaced the group of this member by one with these members ([`crate::recovery`]).
-    Replaced(Vec<String>),
     /// The member cannot join yet, for this reason.
     Wait(String),
 }
@@ -105,11 +109,7 @@ fn decide(
     own: &PersistentState,
     others: &[(String, Option<PersistentState>)],
 ) -> JoinDecision {
-    if let Some(successor) = successor(own, others.iter().filter_map(|it| it.1.as_ref())) {
-        let group = successor.membership.iter().flat_map(members::everyone);
-        return JoinDecision::Replaced(group.collect());
-    }
-    let others = match of_one_group(own, &without_replaced(others)) {
+    let others = match of_one_group(own, others) {
         Ok(others) => others,
         Err(reason) => return JoinDecision::Wait(reason),
     };
@@ -139,36 +139,9 @@ fn decide(
     let voters: Vec<_> = voters.into_iter().map(answer).collect();
     let answered = voters.iter().filter(|(_, answer)| answer.is_some()).count();
     if own.is_fresh() && !is_voter && answered > total / 2 {
-        return JoinDecision::Learn;
+        return JoinDecision::Learn(*newest.log_id());
     }
     decide_in_group(member, own, &voters)
-}
-
-/// Returns the answer of a member whose group has replaced that of this one.
-fn successor<'a>(
-    own: &PersistentState,
-    mut others: impl Iterator<Item = &'a PersistentState>,
-) -> Option<&'a PersistentState> {
-    let group = own.group.as_ref()?;
-    others.find(|answer| answer.replaced.contains(group))
-}
-
-/// Drops the answers of members whose group was replaced.
-pub(crate) fn without_replaced(
-    answers: &[(String, Option<PersistentState>)],
-) -> Vec<(String, Option<PersistentState>)> {
-    let known = answers.iter().filter_map(|(_, answer)| answer.as_ref());
-    let replaced: BTreeSet<&String> = known.flat_map(|answer| &answer.replaced).collect();
-    let counts = |answer: &PersistentState| {
-        answer
-            .group
-            .as_ref()
-            .is_none_or(|it| !replaced.contains(it))
-    };
-    answers
-        .iter()
-        .map(|(address, answer)| (address.clone(), answer.clone().filter(counts)))
-        .collect()
 }
 
 /// Drops the responses of members of another group, whose votes and logs are irrelevant to this one. Fails if this member's group is
@@ -289,6 +262,9 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
     let mut may_create = true;
     loop {
         let mut others = ask_all(core).await;
+        if core.has_given_up_data() {
+            return Err(RaftError::Obsolete { reason: GIVEN_UP });
+        }
         let own = core.standing().map_err(disk_error)?;
         let finds_store = others
             .iter()
@@ -304,8 +280,9 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             let changes = answers.filter_map(|answer| answer.changes.get(&core.addr));
             changes.max().copied().unwrap_or_default()
         };
-        let decision = match finds_store || core.may_create {
+        let decision = match finds_store || core.may_create && own.given_up.is_empty() {
             true => decide(&core.addr, &own, &others),
+            false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
             false => JoinDecision::Wait(NO_STORE.into()),
         };
         match decision {
@@ -328,9 +305,10 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
                 tracing::warn!("raft: {} {state}", core.addr);
                 break;
             }
-            JoinDecision::Learn => {
+            JoinDecision::Learn(target) => {
                 // A former member with this address may have had another file.
-                disk.adopt(None, None, remembered()).map_err(disk_error)?;
+                disk.adopt(None, target, remembered()).map_err(disk_error)?;
+                core.recovering.store(target.is_some(), Ordering::Relaxed);
                 may_create = false;
                 tracing::info!(
                     "raft: {} was added to the store, and copies its data",
@@ -339,11 +317,14 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
                 break;
             }
             JoinDecision::Outside(group) => {
+                // The file would grow old, and a later recovery might take it for the newest data.
+                if !core.may_create && !own.is_fresh() && confirms_members(&others, &group) {
+                    core.set_outside(Some(group));
+                    return Err(RaftError::Obsolete {
+                        reason: "it no longer has a vote",
+                    });
+                }
                 let reason = outside_reason(core, &own, &group);
-                stay_outside(core, reason, group).await;
-            }
-            JoinDecision::Replaced(group) => {
-                let reason = replaced_reason(core, disk.path(), &group);
                 stay_outside(core, reason, group).await;
             }
             JoinDecision::Wait(reason) => {
@@ -389,21 +370,23 @@ fn outside_reason(core: &Core, own: &PersistentState, group: &[String]) -> Strin
     }
 }
 
-fn replaced_reason(core: &Core, file: &Path, group: &[String]) -> String {
-    format!(
-        "the store of {} was given up by an operator, and replaced by one with the members {}. This host uses the new store through them. \
-         To make it a member, stop its agent or witness, move away {}, start it again, and run: primacy store members add {}",
-        core.addr,
-        group.join(", "),
-        file.display(),
-        core.addr
-    )
+/// Returns whether one of these members reports that they are the committed membership.
+fn confirms_members(answers: &[(String, Option<PersistentState>)], group: &[String]) -> bool {
+    let of_members = answers.iter().filter(|it| group.contains(&it.0));
+    of_members.flat_map(|it| &it.1).any(|state| {
+        let committed = state
+            .membership
+            .as_ref()
+            .filter(|it| *it.log_id() <= state.applied);
+        committed.is_some_and(|it| members::everyone(it) == group)
+    })
 }
 
-/// Probes all known members, and records the member addresses that they report.
+/// Probes all known members, and records the addresses and the replaced groups that they report.
 async fn ask_all(core: &Core) -> Vec<(String, Option<PersistentState>)> {
     core.announce_group();
-    let answers = ask(core, core.contacts()).await;
+    let mut answers = ask(core, core.contacts()).await;
+    given_up::learn(core, &mut answers).await;
     let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
     core.learn_contacts(standings);
     answers
@@ -440,8 +423,8 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         let Ok(own) = disk.standing() else {
             continue;
         };
-        if successor(&own, answers.iter().filter_map(|it| it.1.as_ref())).is_some() {
-            return "an operator has replaced its group".into();
+        if core.has_given_up_data() {
+            return GIVEN_UP.into();
         }
         let is_of_this_group =
             |answer: &PersistentState| own.group.is_some() && answer.group == own.group;

@@ -46,6 +46,7 @@ mod disk;
 mod error;
 mod faults;
 mod frame;
+mod given_up;
 mod handshake;
 mod join;
 mod level;

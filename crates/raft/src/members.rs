@@ -163,12 +163,13 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         let mut after = voters(membership);
         after.push(address.to_owned());
         let responds = |standings: &[(String, Option<PersistentState>)]| {
-            let mut responding = standings.iter().filter(|(_, standing)| standing.is_some());
-            responding.any(|(member, _)| member == address)
+            let own = standings.iter().filter(|it| it.0 == address);
+            own.flat_map(|it| &it.1)
+                .any(|it| !core.is_given_up(it.group.as_deref()))
         };
         let mut standings = ask(core, after.clone()).await;
         let begun = Instant::now();
-        // A member that was just removed opens its file again before it responds.
+        // A member that was just removed or given up opens its file again before it responds.
         while !responds(&standings) && begun.elapsed() < STEP_TIMEOUT {
             sleep(PROBE_INTERVAL).await;
             standings = ask(core, after.clone()).await;
@@ -200,7 +201,12 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         - matching
             .map_or(0, index)
             .min(metrics.last_log_index.unwrap_or_default());
-    if matching.is_none() || lag > MAX_LAG {
+    let reports = ask(core, vec![address.to_owned()]).await;
+    let is_ready = reports
+        .iter()
+        .flat_map(|it| &it.1)
+        .any(|it| it.recovering.is_none());
+    if matching.is_none() || lag > MAX_LAG || !is_ready {
         return unavailable(format!(
             "{address} has not copied all data of the store yet"
         ));

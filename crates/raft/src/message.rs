@@ -38,6 +38,9 @@ pub(crate) enum Request {
         rpc: VoteRequest,
     },
     Snapshot {
+        /// Absent before release 0.5.0. The state may be older than the group's name.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        group: Option<String>,
         vote: Vote,
         meta: SnapshotMeta,
         state: Box<State>,

@@ -165,6 +165,7 @@ impl RaftNetwork<Group> for PeerClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<Group, Fatal<u64>>> {
         let request = Request::Snapshot {
+            group: self.replica.group(),
             vote,
             meta: snapshot.meta,
             state: snapshot.snapshot,

@@ -113,6 +113,7 @@ impl RaftNode {
             configured: members,
             learned: Mutex::new(contacts.clone()),
             may_create: config.create,
+            given_up: Mutex::new(disk.given_up().map_err(|error| unreadable(&disk, &error))?),
             probes: Arc::default(),
             outside: Mutex::default(),
             identity: identity.clone(),
@@ -258,8 +259,13 @@ async fn run(core: Arc<Core>, config: RaftConfig) {
             let reason = format!("raft: {} cannot take part: {failure}", core.addr);
             core.problems.report("own", reason);
             core.set_obstacle(Some(failure.to_string()));
+            let is_obsolete = matches!(failure, RaftError::Obsolete { .. })
+                || core.lock_successor().is_some()
+                    && core
+                        .standing()
+                        .is_ok_and(|it| !it.is_voter_with_data(&core.addr));
             end_incarnation(&core).await;
-            reopen(&core, &config).await;
+            reopen(&core, &config, is_obsolete).await;
         }
     };
     core.stop.run_until_cancelled(incarnations).await;
@@ -316,16 +322,21 @@ async fn end_incarnation(core: &Core) {
     incarnation.disk.close();
 }
 
-/// Reopens the file, and retries until it succeeds.
-async fn reopen(core: &Core, config: &RaftConfig) {
+/// Reopens the file, and retries until it succeeds. Obsolete data is set aside first.
+async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
     loop {
         sleep(REOPEN_INTERVAL).await;
         let (config, addr, members) = (config.clone(), core.addr.clone(), core.configured.clone());
         let former = core.incarnation().replica.clone();
         let successor = core.lock_successor().clone();
-        let replaced = core.learned.lock().group.clone();
+        let replaced = former.group().or_else(|| core.learned.lock().group.clone());
+        let given_up = core.given_up.lock().clone();
         let opened = spawn_blocking(move || {
             let disk = Arc::new(Disk::open(&config.data_dir, &addr, &members)?);
+            if is_obsolete {
+                disk.set_aside(&given_up)
+                    .map_err(|error| unreadable(&disk, &error))?;
+            }
             if let Some(group) = successor {
                 let founded = disk.create_group(&group, replaced.as_deref());
                 founded.map_err(|error| unreadable(&disk, &error))?;
@@ -337,6 +348,9 @@ async fn reopen(core: &Core, config: &RaftConfig) {
         match opened.await {
             Ok(Ok(incarnation)) => {
                 core.recovering.store(false, Ordering::Relaxed);
+                core.given_up
+                    .lock()
+                    .extend(incarnation.disk.given_up().unwrap_or_default());
                 core.lock_successor().take();
                 core.begin(incarnation);
                 return;

@@ -10,7 +10,8 @@ use primacy_model::{Problem, ProblemKind};
 use crate::config::node_id;
 use crate::core::Core;
 use crate::disk::PersistentState;
-use crate::join::{ask, without_replaced};
+use crate::given_up::without_replaced;
+use crate::join::ask;
 use crate::members::{Membership, everyone, votes};
 
 /// The only release whose members do not report their release.

@@ -6,8 +6,8 @@
 //! 1. It appends two entries in a new term: the new group name ([`Action::Replace`]), and itself as the only member. It keeps all earlier
 //!    entries, even those not known to be committed, because they may have been acknowledged.
 //! 2. Members of the former group may return, even as a majority. The new group's state lists the groups that it has replaced. A member
-//!    that finds its own group there stops participating ([`crate::join`]). It checks at startup and once a second, but must reach a member
-//!    of the new group to find out.
+//!    that finds its own group there leaves it for good ([`crate::given_up`]). It checks at startup and once a second, but must reach a
+//!    host that knows of the recovery.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,9 @@ use crate::config::node_id;
 use crate::core::{Core, refused, unavailable};
 use crate::disk::PersistentState;
 use crate::join::ask;
-use crate::members::{Membership, voters};
+use crate::members::{Membership, voters, votes};
 use crate::message::Reply;
+use crate::overview::{Standing, of_newest_group};
 
 /// What is left of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,34 +43,49 @@ pub(crate) fn new_group_name() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// Returns the remains of a store of which no responding host has data, if `own` responds.
-pub(crate) fn without_data(
-    own: &str,
-    standings: &[(String, Option<PersistentState>)],
-) -> Option<Remains> {
-    let addresses = |responds: bool| {
-        standings
-            .iter()
-            .filter(move |it| it.1.is_some() == responds)
-            .map(|it| it.0.clone())
-    };
-    let is_empty = standings
+impl PersistentState {
+    pub(crate) fn is_voter_with_data(&self, address: &str) -> bool {
+        self.recovering.is_none()
+            && self
+                .membership
+                .as_ref()
+                .is_some_and(|it| votes(it, address))
+    }
+}
+
+/// Finds out what is left of the store, from the answers of all known hosts. If no voter is left, `heir` may begin with an empty store.
+/// The file of a host that has lost its vote is no base for a new store: it may be months old.
+///
+/// # Errors
+/// Why there is nothing to recover, or nothing to recover from.
+pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remains, String> {
+    let (standings, membership) = of_newest_group(answers);
+    let mut responding = answers
         .iter()
-        .flat_map(|it| &it.1)
-        .all(PersistentState::is_fresh);
-    (is_empty && addresses(true).any(|it| it == own)).then(|| Remains {
-        survivor: own.to_owned(),
-        others: Vec::new(),
-        lost: addresses(false).collect(),
-        group: String::new(),
-    })
+        .filter_map(|it| Some((&it.0, it.1.as_ref()?)));
+    let heir = heir.filter(|heir| responding.clone().any(|it| it.0 == heir));
+    let has_data = responding.any(|(address, state)| state.is_voter_with_data(address));
+    match (heir, membership) {
+        (Some(heir), _) if !has_data => Ok(Remains {
+            survivor: heir.to_owned(),
+            others: Vec::new(),
+            lost: standings
+                .into_iter()
+                .filter(|it| it.1.is_none())
+                .map(|it| it.0)
+                .collect(),
+            group: String::new(),
+        }),
+        (_, Some(membership)) => assess(&membership, &standings),
+        (_, None) => Err("no member of the store responds that knows its members".into()),
+    }
 }
 
 /// Finds out what is left of the group with these voters.
 ///
 /// # Errors
 /// Why there is nothing to recover, or nothing to recover from.
-pub(crate) fn assess(
+fn assess(
     membership: &Membership,
     standings: &[(String, Option<PersistentState>)],
 ) -> Result<Remains, String> {
@@ -134,22 +150,16 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
     if (group.is_empty() || own.replaced.contains(group)) && core.lock_epoch().is_some() {
         return Reply::Answer(Answer::Noted);
     }
-    if core.lock_successor().is_some() || own.group.as_deref().unwrap_or_default() != group {
+    let data = own
+        .group
+        .as_deref()
+        .filter(|_| own.is_voter_with_data(&core.addr));
+    if core.lock_successor().is_some() || data.unwrap_or_default() != group {
         return unavailable("the new group does not work yet");
     }
-    let membership = core.membership();
-    let mut standings = ask(
-        core,
-        membership.as_ref().map_or_else(|| core.contacts(), voters),
-    )
-    .await;
-    standings.push((core.addr.clone(), Some(own)));
-    let remains = match &membership {
-        Some(membership) => assess(membership, &standings),
-        None => without_data(&core.addr, &standings)
-            .ok_or_else(|| "a member with data responds now: run the command again".into()),
-    };
-    match remains {
+    let mut answers = ask(core, core.contacts()).await;
+    answers.push((core.addr.clone(), Some(own)));
+    match remains(Some(&core.addr), &answers) {
         Err(reason) => return refused(reason),
         Ok(remains) if remains.survivor != core.addr => {
             return refused(format!(

@@ -100,12 +100,17 @@ impl Replica {
     }
 
     async fn learn_group(&self) -> Result<(), StorageError> {
+        match self.read(|state| state.group.clone()) {
+            Some(group) => self.name_group(group).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Saves the group's name, unless one is known.
+    pub(crate) async fn name_group(&self, group: String) -> Result<(), StorageError> {
         if self.group.get().is_some() {
             return Ok(());
         }
-        let Some(group) = self.read(|state| state.group.clone()) else {
-            return Ok(());
-        };
         let name = group.clone();
         blocking(&self.disk, move |disk| disk.save_group(&name))
             .await

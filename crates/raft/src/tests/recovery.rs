@@ -6,7 +6,18 @@ use super::group::{restore, save, wipe};
 use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
 use crate::join::ask;
 use crate::members::MemberChange;
-use crate::{Backup, RaftClient};
+use crate::{Backup, RaftClient, RaftConfig};
+
+async fn wait_until_set_aside(group: &TestGroup, number: usize) {
+    let copy = group
+        .node(number)
+        .core()
+        .incarnation()
+        .disk
+        .path()
+        .with_extension("former");
+    eventually("a copy of the former file", || copy.exists().then_some(())).await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_founds_a_new_group() {
@@ -34,23 +45,29 @@ async fn one_of_three_founds_a_new_group() {
     group.start(first).await;
     group.start(second).await;
     for number in [first, second] {
-        let core = group.node(number).core();
-        eventually("the reason", || {
-            core.obstacle().filter(|it| it.contains("replaced by one"))
-        })
-        .await;
+        wait_until_set_aside(&group, number).await;
         assert_eq!(
             get(&*group.store(number), "/k").await.as_deref(),
             Some("new")
         );
     }
-    // Its data could only be added to the new group by mistake.
-    let add = MemberChange::Add(group.addrs[first].clone());
-    let refused = client.change_members(&add, soon()).await.unwrap_err();
-    assert!(refused.contains("has data of another store"), "{refused}");
-    group.stop(first).await;
-    wipe(&group, first);
+    // Without the survivor, they neither revive the former group nor create another one.
+    for number in [survivor, first, second] {
+        group.stop(number).await;
+    }
     group.start(first).await;
+    group.start(second).await;
+    let core = group.node(first).core();
+    eventually("the reason", || {
+        core.obstacle()
+            .filter(|it| it.contains("reaches no member of the new one"))
+    })
+    .await;
+    assert!(is_unavailable(
+        &group.store(first).read("/k", short()).await
+    ));
+    group.start(survivor).await;
+    let add = MemberChange::Add(group.addrs[first].clone());
     client.change_members(&add, soon()).await.unwrap();
     eventually("a vote", || {
         matches!(group.node(first).status().state, "follower" | "leader").then_some(())
@@ -88,11 +105,7 @@ async fn members_that_were_only_cut_off_give_way() {
     for number in [other, (alone + 2) % 3] {
         group.node(number).core().faults.set(false, false);
     }
-    let core = group.node(other).core();
-    eventually("the reason", || {
-        core.obstacle().filter(|it| it.contains("replaced by one"))
-    })
-    .await;
+    wait_until_set_aside(&group, other).await;
     assert_eq!(
         get(&*group.store(other), "/k").await.as_deref(),
         Some("new")
@@ -194,13 +207,79 @@ async fn a_new_group_gets_a_backup() {
     .await;
     let restored = client.restore(&backup, soon()).await.unwrap();
     assert_eq!((restored.written.len(), restored.exclusion), (0, Ok(())));
-    let core = group.node(2).core();
-    eventually("the reason", || {
-        core.obstacle().filter(|it| it.contains("replaced by one"))
-    })
-    .await;
+    wait_until_set_aside(&group, 2).await;
 
     set(&*store, "/service/a/initialize", "8").await;
     let refused = client.restore(&backup, soon()).await.unwrap_err();
     assert!(refused.contains("belongs to another cluster"), "{refused}");
+}
+
+/// The log or the snapshot that a new member copies begins with the name of the former group.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_hosts_get_a_vote_after_a_recovery() {
+    for has_snapshot in [false, true] {
+        let mut group = TestGroup::started(2).await;
+        group.wait_for_level().await;
+        for number in 0..40 {
+            set(&*group.store(0), "/k", &number.to_string()).await;
+        }
+        if has_snapshot {
+            let raft = group
+                .node(0)
+                .core()
+                .incarnation()
+                .raft
+                .get()
+                .unwrap()
+                .clone();
+            raft.trigger().snapshot().await.unwrap();
+            let last = eventually("a snapshot", || raft.metrics().borrow().snapshot).await;
+            raft.trigger().purge_log(last.index).await.unwrap();
+            eventually("a shorter log", || raft.metrics().borrow().purged).await;
+        }
+        group.stop(1).await;
+        let client = group.client();
+        let remains = client.remains(short()).await.unwrap();
+        client.recover(&remains, soon()).await.unwrap();
+        let new = group.start_outside().await;
+        let add = MemberChange::Add(group.addrs[new].clone());
+        client.change_members(&add, soon()).await.unwrap();
+        set(&*group.store(new), "/k", "with both votes").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_has_lost_its_vote_begins_an_empty_store() {
+    let mut group = TestGroup::started(1).await;
+    group.wait_for_level().await;
+    set(&*group.store(0), "/k", "outdated").await;
+    let (heir, other) = (group.start_outside().await, group.start_outside().await);
+    let client = RaftClient::new(&RaftConfig {
+        create: false,
+        ..group.config(heir)
+    })
+    .unwrap();
+    for change in [MemberChange::Add, MemberChange::Remove] {
+        client
+            .change_members(&change(group.addrs[heir].clone()), soon())
+            .await
+            .unwrap();
+    }
+    wait_until_set_aside(&group, heir).await;
+    set(&*group.store(heir), "/k", "lost").await;
+    group.stop(0).await;
+    let core = group.node(heir).core();
+    eventually("the loss", || {
+        core.obstacle().filter(|it| it.contains("store recover"))
+    })
+    .await;
+    let remains = client.remains(short()).await.unwrap();
+    assert!(!remains.has_data());
+    client.recover(&remains, soon()).await.unwrap();
+    assert_eq!(get(&*group.store(other), "/k").await, None);
+
+    // A host without a vote passes the news on.
+    group.stop(heir).await;
+    group.start(0).await;
+    wait_until_set_aside(&group, 0).await;
 }

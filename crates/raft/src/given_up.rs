@@ -1,0 +1,75 @@
+//! What an operator has given up stays given up.
+//!
+//! Each host that learns of a replaced group ([`crate::recovery`]) records its name in its own file, and reports it to all other hosts. A
+//! host whose data belongs to such a group never uses that data again: it sets the data aside, and continues as a new host. Its file keeps
+//! the names, so it neither joins nor uses the former group, even while the new one is unreachable.
+
+use std::collections::BTreeSet;
+
+use crate::core::Core;
+use crate::disk::PersistentState;
+use crate::log::blocking;
+use crate::overview::Standing;
+
+impl PersistentState {
+    /// Returns all groups that the host knows to be replaced.
+    pub(crate) fn former_groups(&self) -> impl Iterator<Item = &String> {
+        self.replaced.union(&self.given_up)
+    }
+}
+
+impl Core {
+    pub(crate) fn is_given_up(&self, group: Option<&str>) -> bool {
+        group.is_some_and(|group| self.given_up.lock().contains(group))
+    }
+
+    pub(crate) fn has_given_up_data(&self) -> bool {
+        self.is_given_up(self.incarnation().replica.group().as_deref())
+    }
+}
+
+/// Records the replaced groups that these hosts know, and drops the answers of those groups' members.
+pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
+    let incarnation = core.incarnation();
+    let applied = incarnation.replica.read(|state| state.replaced.clone());
+    let known = {
+        let reported = answers
+            .iter()
+            .flat_map(|it| &it.1)
+            .flat_map(PersistentState::former_groups);
+        let mut known = core.given_up.lock();
+        known.extend(reported.cloned().chain(applied));
+        known.clone()
+    };
+    for (_, answer) in answers {
+        answer.take_if(|it| core.is_given_up(it.group.as_deref()));
+    }
+    if incarnation
+        .disk
+        .given_up()
+        .is_ok_and(|saved| saved != known)
+        && let Err(error) =
+            blocking(&incarnation.disk, move |disk| disk.save_given_up(&known)).await
+    {
+        core.problems.report(
+            "given up",
+            format!("raft: cannot record that a former store was given up: {error}"),
+        );
+    }
+}
+
+/// Drops the answers of members whose group was replaced.
+pub(crate) fn without_replaced(answers: &[Standing]) -> Vec<Standing> {
+    let known = answers.iter().filter_map(|(_, answer)| answer.as_ref());
+    let replaced: BTreeSet<&String> = known.flat_map(PersistentState::former_groups).collect();
+    let counts = |answer: &PersistentState| {
+        answer
+            .group
+            .as_ref()
+            .is_none_or(|it| !replaced.contains(it))
+    };
+    answers
+        .iter()
+        .map(|(address, answer)| (address.clone(), answer.clone().filter(counts)))
+        .collect()
+}
