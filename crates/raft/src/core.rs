@@ -60,6 +60,8 @@ pub(crate) struct Core {
     pub(crate) recovering: AtomicBool,
     /// The member stopped participating, usually because of its disk, and has not rejoined.
     pub(crate) has_failed: AtomicBool,
+    /// The disk error that has ended an earlier incarnation, until the member stores entries again.
+    pub(crate) disk_failure: Mutex<Option<String>>,
     /// Why the member does not participate.
     pub(crate) obstacle: Mutex<Option<String>>,
     /// The name of the new group that this member must create alone; see [`crate::recovery`].
@@ -232,6 +234,7 @@ impl Core {
             level: self.identity.level,
             group_level: incarnation.replica.read(|state| state.level),
             given_up: self.given_up.lock().clone(),
+            disk_failure: (incarnation.disk.failure()).or_else(|| self.disk_failure.lock().clone()),
             silent: self.probes.silent_for(Duration::ZERO),
             site: self.site.lock().clone(),
             release: Some(env!("CARGO_PKG_VERSION").into()),

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::ops::RangeBounds;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use openraft::{BasicNode, CommittedLeaderId, Entry, EntryPayload};
@@ -35,6 +36,9 @@ const CACHE_BYTES: usize = 2 << 20;
 /// ordinary entries take.
 const COMPACT_BYTES: u64 = 16 << 20;
 
+/// Maximum duration of a write before the member reports its disk. No election waits that long for a vote.
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A substring of every encoded membership entry.
 const MEMBERSHIP: &[u8] = b"\"Membership\"";
 
@@ -57,6 +61,8 @@ pub(crate) struct Disk {
     writing: Mutex<()>,
     /// The start of the write that is in progress.
     write_began: Mutex<Option<Instant>>,
+    /// The error of the first failed write. redb refuses all later ones.
+    failure: OnceLock<String>,
     /// `None` after closing. Remaining users then get errors, and the file lock is released.
     db: RwLock<Option<Database>>,
 }
@@ -106,6 +112,9 @@ pub(crate) struct PersistentState {
     /// The replaced groups that the host has recorded. Unlike `replaced`, this does not mean that it is a member of the new group.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) given_up: BTreeSet<String>,
+    /// Why the member cannot store entries, although it responds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) disk_failure: Option<String>,
     /// The hosts that have not answered the member's last probe.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) silent: BTreeSet<String>,
@@ -115,6 +124,11 @@ impl PersistentState {
     /// Returns true if the file has neither a vote nor a log entry.
     pub(crate) fn is_fresh(&self) -> bool {
         self.vote.is_none() && self.last_log.is_none()
+    }
+
+    /// Returns whether the member can help to commit an entry and to elect a leader.
+    pub(crate) fn is_able(&self) -> bool {
+        self.recovering.is_none() && self.disk_failure.is_none()
     }
 
     /// Returns true if the log has more than the first entry, which every member writes by itself.
@@ -176,6 +190,7 @@ impl Disk {
             changes: Mutex::default(),
             writing: Mutex::default(),
             write_began: Mutex::default(),
+            failure: OnceLock::new(),
             db: RwLock::new(Some(db)),
         };
         let changes = disk.get("changes").map_err(disk_error)?;
@@ -561,7 +576,16 @@ impl Disk {
         *self.write_began.lock() = Some(Instant::now());
         let written = self.with(work);
         *self.write_began.lock() = None;
-        written
+        written.inspect_err(|error| {
+            self.failure.get_or_init(|| error.to_string());
+        })
+    }
+
+    /// Returns why this file takes no writes, if so.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let hangs = self.write_duration() > HANG_TIMEOUT;
+        let hang = hangs.then(|| format!("a write to {} hangs", self.path.display()));
+        self.failure.get().cloned().or(hang)
     }
 
     /// Returns how long the write in progress has taken so far, or zero if there is none.

@@ -205,7 +205,7 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
     let is_ready = reports
         .iter()
         .flat_map(|it| &it.1)
-        .any(|it| it.recovering.is_none());
+        .any(PersistentState::is_able);
     if matching.is_none() || lag > MAX_LAG || !is_ready {
         return unavailable(format!(
             "{address} has not copied all data of the store yet"
@@ -268,7 +268,7 @@ fn lacks_quorum(
     let is_able = |member: &&String| {
         **member == core.addr
             || standings.iter().any(|(other, standing)| {
-                other == *member && standing.as_ref().is_some_and(|it| it.recovering.is_none())
+                other == *member && standing.as_ref().is_some_and(PersistentState::is_able)
             })
     };
     let (able, unable): (Vec<&String>, Vec<&String>) = after.iter().partition(is_able);

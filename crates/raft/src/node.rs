@@ -50,6 +50,9 @@ const ENTRIES_AT_ONCE: u64 = 16;
 /// Time between attempts to reopen the file after a failure. Space may be freed at any time, but each attempt reads the whole file.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time for which a disk must work after a failure. A file on a full disk has room for a few entries after it was opened.
+const DISK_TRIAL_DELAY: Duration = Duration::from_secs(5);
+
 /// Time between two readings of the certificates, which are renewed long before they expire.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -123,6 +126,7 @@ impl RaftNode {
             epoch: Mutex::new(None),
             recovering: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
+            disk_failure: Mutex::default(),
             obstacle: Mutex::new(None),
             successor: Mutex::default(),
             succession: Notify::new(),
@@ -264,8 +268,13 @@ async fn run(core: Arc<Core>, config: RaftConfig) {
                     && core
                         .standing()
                         .is_ok_and(|it| !it.is_voter_with_data(&core.addr));
+            *core.disk_failure.lock() = core.incarnation().disk.failure();
             end_incarnation(&core).await;
             reopen(&core, &config, is_obsolete).await;
+            if !is_obsolete {
+                // The file is open meanwhile, so that the member can report its failure.
+                sleep(REOPEN_INTERVAL).await;
+            }
         }
     };
     core.stop.run_until_cancelled(incarnations).await;
@@ -287,7 +296,8 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     let part = async {
         tokio::join!(
             reign::lead(core.clone(), raft.clone()),
-            join::recover(core.clone(), raft.clone())
+            join::recover(core.clone(), raft.clone()),
+            confirm_disk(core, &raft)
         );
         std::future::pending().await
     };
@@ -308,6 +318,20 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     RaftError::Core { reason }
 }
 
+/// Withdraws the report of a failed disk when the member has stored a new entry, and has not failed again.
+async fn confirm_disk(core: &Core, raft: &Raft) {
+    let stored = core.incarnation().disk.last_log().ok().flatten();
+    let mut metrics = raft.data_metrics();
+    if metrics
+        .wait_for(|it| it.last_applied > stored)
+        .await
+        .is_ok()
+    {
+        sleep(DISK_TRIAL_DELAY).await;
+        core.disk_failure.lock().take();
+    }
+}
+
 /// Stops openraft and closes the file.
 async fn end_incarnation(core: &Core) {
     let incarnation = core.incarnation();
@@ -325,7 +349,6 @@ async fn end_incarnation(core: &Core) {
 /// Reopens the file, and retries until it succeeds. Obsolete data is set aside first.
 async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
     loop {
-        sleep(REOPEN_INTERVAL).await;
         let (config, addr, members) = (config.clone(), core.addr.clone(), core.configured.clone());
         let former = core.incarnation().replica.clone();
         let successor = core.lock_successor().clone();
@@ -362,6 +385,7 @@ async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
             }
             Err(error) => core.set_obstacle(Some(error.to_string())),
         }
+        sleep(REOPEN_INTERVAL).await;
     }
 }
 

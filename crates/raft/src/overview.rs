@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools;
 use primacy_dcs::{Majority, StoreMember, StoreMemberState};
 use primacy_model::{Problem, ProblemKind};
 
@@ -96,6 +97,8 @@ pub struct Overview {
     pub releases: BTreeMap<String, String>,
     /// The members that never catch up, because their release cannot apply the group's log.
     outdated: Vec<String>,
+    /// The error of each member that cannot store entries, by its address.
+    disk_failures: BTreeMap<String, String>,
 }
 
 /// For other stores than the embedded one, whose releases are not known.
@@ -105,6 +108,7 @@ impl From<Majority> for Overview {
             majority,
             releases: BTreeMap::new(),
             outdated: Vec::new(),
+            disk_failures: BTreeMap::new(),
         }
     }
 }
@@ -119,6 +123,10 @@ impl Overview {
         let leader = leader.max().map(|(_, node)| node);
         let group_level = responses().map(|it| it.group_level).max().unwrap_or(0);
 
+        let failure = |(address, state): &Standing| {
+            Some((address.clone(), state.as_ref()?.disk_failure.clone()?))
+        };
+        let disk_failures = standings.iter().filter_map(failure).collect();
         let (mut members, mut releases, mut outdated) = (Vec::new(), BTreeMap::new(), Vec::new());
         for (address, standing) in standings {
             let state = match &standing {
@@ -127,7 +135,7 @@ impl Overview {
                     outdated.push(address.clone());
                     StoreMemberState::CatchingUp
                 }
-                Some(standing) if standing.recovering.is_some() => StoreMemberState::CatchingUp,
+                Some(standing) if !standing.is_able() => StoreMemberState::CatchingUp,
                 Some(_) if leader == Some(node_id(&address)) => StoreMemberState::Leader,
                 Some(_) => StoreMemberState::Follower,
             };
@@ -149,6 +157,7 @@ impl Overview {
             },
             releases,
             outdated,
+            disk_failures,
         }
     }
 
@@ -165,27 +174,32 @@ impl Overview {
         ))
     }
 
-    /// Like [`Majority::problems`], with the remedy for outdated members.
+    /// Like [`Majority::problems`], with the remedies for outdated members and failed disks.
     pub fn problems(&self) -> Vec<Problem> {
         let problems = self.majority.problems().into_iter();
         let explained = |problem: Problem| match problem.is(ProblemKind::StoreMemberSilent) {
-            true => self.with_upgrade(problem, "is incomplete"),
+            true => self.with_remedies(problem, "is incomplete"),
             false => problem,
         };
         problems.map(explained).collect()
     }
 
-    /// Like [`Majority::loss`], with the remedy for outdated members.
+    /// Like [`Majority::loss`], with the remedies for outdated members and failed disks.
     pub fn loss(&self) -> Option<Problem> {
-        Some(self.with_upgrade(self.majority.loss()?, "has no majority"))
+        Some(self.with_remedies(self.majority.loss()?, "has no majority"))
     }
 
-    fn with_upgrade(&self, mut problem: Problem, condition: &str) -> Problem {
-        if let Some(upgrade) = self.needed_upgrade() {
+    fn with_remedies(&self, mut problem: Problem, condition: &str) -> Problem {
+        let disks = self
+            .disk_failures
+            .iter()
+            .map(|(address, error)| format!("{address} cannot write to its disk ({error})"));
+        let remedies = self.needed_upgrade().into_iter().chain(disks).join(". ");
+        if !remedies.is_empty() {
             let missing = self.majority.members.len() - self.majority.responding();
-            problem.text = match missing == self.outdated.len() {
-                true => format!("the embedded store {condition}: {upgrade}"),
-                false => format!("{}. {upgrade}", problem.text),
+            problem.text = match missing == self.outdated.len() + self.disk_failures.len() {
+                true => format!("the embedded store {condition}: {remedies}"),
+                false => format!("{}. {remedies}", problem.text),
             };
         }
         problem

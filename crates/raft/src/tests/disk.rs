@@ -1,9 +1,10 @@
 //! A disk is full, or a file is damaged: the error says what to do, and nothing acknowledged is lost.
 
 use primacy_testkit::{Disk, Scratch};
+use tokio::time::Instant;
 
 use super::group::{restore, save, wipe};
-use super::{TestGroup, get, set};
+use super::{TestGroup, eventually, get, set, soon};
 use crate::{RaftError, RaftNode};
 
 /// Room for the few megabytes that the test writes.
@@ -41,7 +42,24 @@ async fn a_member_waits_for_space_and_returns_as_root() {
     set(&*group.store(0), "/meanwhile", "1").await;
     let read = get(&*group.store(0), "/meanwhile").await;
     assert_eq!(read.as_deref(), Some("1"));
+    // It responds between its attempts, but never counts as a voter.
+    let (client, deadline) = (group.client(), soon());
+    loop {
+        let overview = client.overview(soon()).await;
+        assert_eq!(overview.majority.responding(), 2, "{overview:?}");
+        if overview.problems()[0].text.contains("free some space") {
+            break;
+        }
+        assert!(
+            Instant::now() < deadline,
+            "no problem names the disk: {overview:?}"
+        );
+    }
     disk.free().unwrap();
+    eventually("a working disk", || {
+        core.standing().ok().filter(|it| it.is_able())
+    })
+    .await;
     group.wait_until_whole().await;
     group.stop(1).await;
     for number in 0..count {
