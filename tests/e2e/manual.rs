@@ -64,6 +64,11 @@ async fn rights_and_loss_of_a_site_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn silent_host_in_the_other_site_as_root() -> Result<()> {
+    follow(&["tests/manual/silent-upstream.md"], false).await
+}
+
+#[tokio::test]
 async fn new_addresses_and_pgbouncer_as_root() -> Result<()> {
     follow(&["tests/manual/moves.md"], false).await
 }

@@ -45,6 +45,8 @@ pub struct Observation {
     pub promoting: bool,
     /// How `restore_command` fails, if the server was started without it for that reason.
     pub archive_failure: Option<String>,
+    /// The order in which the standby should try the hosts of its upstream, if that has several.
+    pub upstream_hosts: Option<Vec<(String, u16)>>,
     /// The watchdog device is there and writable.
     pub watchdog_usable: bool,
     /// The results of the background probes.

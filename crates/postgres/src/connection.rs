@@ -142,8 +142,14 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Self, Error> {
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
-        let connect =
-            |options| Self::connect(target, credentials, application_name, options, deadline);
+        let connect = |options: String| {
+            target.try_hosts(move |one| {
+                let options = options.clone();
+                async move {
+                    Self::connect(&one, credentials, application_name, options, deadline).await
+                }
+            })
+        };
         let is_refused = |result: &Result<Self, Error>| matches!(result, Err(Error::Refused { code, .. }) if OPTION_REFUSED.contains(&&**code));
         let mut sent = options;
         let mut result = connect(sent.command_line()).await;

@@ -5,7 +5,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use itertools::Itertools;
+use primacy_net::Staggered;
 
+use crate::Error;
 use crate::settings::{Credentials, Settings};
 
 /// Keywords in the order in which they are printed.
@@ -105,6 +107,24 @@ impl Conninfo {
             .enumerate()
             .map(|(index, host)| (host.to_owned(), port(index)))
             .collect()
+    }
+
+    /// Returns the first success of an attempt with each single host, or the first failure. A silent host's timeout comes last.
+    pub(crate) async fn try_hosts<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        attempt: impl Fn(Conninfo) -> F,
+    ) -> Result<T, Error> {
+        let single = |(host, port): (String, u16)| {
+            self.clone()
+                .with("host", &host)
+                .with("port", &port.to_string())
+        };
+        let attempts = Staggered::new(self.addresses().into_iter().map(single).map(attempt));
+        // `addresses` is never empty.
+        attempts
+            .first_success()
+            .await
+            .map_err(|mut failures| failures.swap_remove(0))
     }
 
     /// Returns the hosts and ports for error messages.

@@ -433,18 +433,11 @@ impl Server {
         candidates: &Conninfo,
         deadline: Instant,
     ) -> Result<(Conninfo, Connection), Error> {
-        let mut failure = Error::NotPossible(format!("{} is not an address", candidates.address()));
-        for (host, port) in candidates.addresses() {
-            let one = candidates
-                .clone()
-                .with("host", &host)
-                .with("port", &port.to_string());
-            match self.connect_primary(&one, deadline).await {
-                Ok(connection) => return Ok((one, connection)),
-                Err(error) => failure = error,
-            }
-        }
-        Err(failure)
+        let attempt = |one| async move {
+            let connection = self.connect_primary(&one, deadline).await?;
+            Ok((one, connection))
+        };
+        candidates.try_hosts(attempt).await
     }
 
     /// Connects as the rewind user. Fails if the server is in recovery.

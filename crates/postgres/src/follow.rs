@@ -40,6 +40,7 @@ impl Server {
             .data_version(deadline)
             .await?
             .unwrap_or(crate::MAX_MAJOR);
+        self.watch_hosts(target.primary.as_ref(), major);
         let wanted = standby_settings(&settings, &self.as_started(target), major);
         let data_dir = settings.data_dir.clone();
         let standby = move || Ok(data_dir.join("standby.signal").exists());

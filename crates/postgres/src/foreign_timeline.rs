@@ -80,6 +80,7 @@ impl Server {
     pub(crate) fn as_started(&self, target: &RecoveryTarget) -> RecoveryTarget {
         let command = self.restore_command_for(target);
         let mut target = target.clone();
+        target.primary = target.primary.map(|it| self.in_host_order(it));
         let omits_archive = self.memory(|memory| {
             // An operator may have corrected the command.
             memory

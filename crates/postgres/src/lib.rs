@@ -33,6 +33,7 @@ mod foreign_timeline;
 mod fuzz;
 mod hba_quotes;
 mod history;
+mod host_order;
 mod last_wal;
 mod listening;
 mod observe;

@@ -106,6 +106,10 @@ impl Server {
             diverged: files.diverged,
             newer_copy: files.newer_copy,
             former_primary: files.former_primary,
+            upstream_hosts: self.memory(|memory| {
+                memory.host_order.take_if(|_| !files.recovery_signal);
+                memory.host_order.as_ref().map(|it| it.addresses())
+            }),
             archive_failure: self
                 .memory(|memory| Some(memory.failing_archive.as_ref()?.failure.clone())),
             ..Observation::default()

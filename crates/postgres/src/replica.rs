@@ -182,8 +182,8 @@ impl Server {
         if !refused.is_empty() {
             tracing::error!("compress option for basebackup is not allowed");
         }
-        let dsn = source
-            .clone()
+        let dsn = crate::host_order::silent_last(source)
+            .await
             .with_credentials(&settings.replication)
             .for_version(major);
         let passwords = self.password_file(source, &settings.replication)?;

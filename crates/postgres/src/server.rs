@@ -50,6 +50,7 @@ pub(crate) struct Memory {
     pub(crate) recovery: Option<IndexMap<String, String>>,
     /// The timeline that the standby follows instead of the latest one.
     pub(crate) fixed_timeline: Option<Timeline>,
+    pub(crate) host_order: Option<crate::host_order::HostOrder>,
     pub(crate) failing_archive: Option<crate::failing_archive::FailingArchive>,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,

@@ -78,15 +78,12 @@ impl WalsenderClient {
         deadline: Instant,
     ) -> Result<Self, Error> {
         let deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
-        let mut failure = Error::unreachable(&target.address(), "no host given");
-        let tls = session_tls(target, credentials);
-        for (host, port) in target.addresses() {
-            match Self::connect_to(&host, port, &tls, credentials, name, deadline).await {
-                Ok(client) => return Ok(client),
-                Err(error) => failure = error,
-            }
-        }
-        Err(failure)
+        let tls = &session_tls(target, credentials);
+        let attempt = |one: Conninfo| async move {
+            let (host, port) = &one.addresses()[0];
+            Self::connect_to(host, *port, tls, credentials, name, deadline).await
+        };
+        target.try_hosts(attempt).await
     }
 
     async fn connect_to(

@@ -167,7 +167,9 @@ impl Machine {
         if (observation.former_primary || is_a_primarys(&observation)) && !memory.start.copied {
             memory.divergence.saw_files_of_a_primary();
         }
-        if observation.archive_failure != self.server.archive_failure {
+        if observation.archive_failure != self.server.archive_failure
+            || observation.upstream_hosts != self.server.upstream_hosts
+        {
             memory.follow.configured = None;
         }
         slots::observe(&mut memory.slots, &observation);
