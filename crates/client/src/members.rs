@@ -1,7 +1,14 @@
+use std::io::ErrorKind;
+use std::time::Duration;
+
 use itertools::Itertools;
 use primacy_model::{Cluster, ConnUrl, Member, MemberData, Role, Version};
+use primacy_net::{Staggered, Uri, connect_to};
 
 use crate::Error;
+
+/// Maximum time to look for a member that responds. After it, the request itself finds out.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which members a command is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,12 +63,29 @@ pub fn of_role(cluster: &Cluster, wanted: RoleFilter) -> Vec<Member> {
     }
 }
 
-/// Returns the members that have an API address, leader first, for requests that any member can handle.
-pub fn leader_first(cluster: &Cluster) -> Vec<Member> {
+/// Returns the members in the order in which to try a request: the leader first, unless its host is silent.
+pub async fn responsive_first(cluster: &Cluster) -> Vec<Member> {
     let mut members: Vec<Member> = leader(cluster).into_iter().collect();
     members.extend(of_role(cluster, RoleFilter::Replica));
     members.retain(|member| member.data.api_url.is_some());
+    let all = &members;
+    let probes =
+        Staggered::new((0..all.len()).map(|index| async move {
+            host_responds(&all[index]).await.map(|()| index).ok_or(())
+        }));
+    if let Ok(first) = probes.first_success().await {
+        members.rotate_left(first);
+    }
     members
+}
+
+/// A refusal counts as a response, because it does not delay the request.
+async fn host_responds(member: &Member) -> Option<()> {
+    let url: Uri = member.data.api_url.as_ref()?.parse().ok()?;
+    match connect_to(url.authority()?.as_str(), PROBE_TIMEOUT).await {
+        Err(error) if error.kind() == ErrorKind::TimedOut => None,
+        _ => Some(()),
+    }
 }
 
 /// Returns the address of a member's PostgreSQL server.

@@ -1,4 +1,4 @@
-use primacy_client::members::leader_first;
+use primacy_client::members::responsive_first;
 use primacy_client::{Remote, Target, store_deadline};
 use primacy_dcs::Expected;
 use primacy_model::{Cluster, FailoverRequest, Member};
@@ -116,7 +116,7 @@ async fn ask_members(
     remote: &Remote,
     cluster: &Cluster,
 ) -> Result<bool, Failure> {
-    for member in leader_first(cluster) {
+    for member in responsive_first(cluster).await {
         match remote
             .request(&member, Method::DELETE, "switchover", None)
             .await

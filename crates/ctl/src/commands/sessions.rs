@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
-use primacy_client::members::leader;
+use primacy_client::members::{leader, responsive_first};
 use primacy_client::{Remote, global_config};
 use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, RouterSessions, RouterStatus};
 use primacy_model::{Cluster, Problem, ProblemKind};
@@ -158,14 +158,10 @@ pub(super) async fn report(
     )
 }
 
-/// Asks the members in turn, the leader first. Each router polls all of them.
+/// Asks the members in turn. Each router polls all of them.
 async fn fetch(remote: &Remote, cluster: &Cluster) -> Result<Vec<RouterSessions>, String> {
     let mut error = "the cluster has no members".to_owned();
-    for member in cluster
-        .members
-        .iter()
-        .sorted_by_key(|it| !cluster.is_led_by(&it.name))
-    {
+    for member in &responsive_first(cluster).await {
         error = match remote.request(member, Method::POST, "sessions", None).await {
             Ok(answer) => match serde_json::from_str(&answer.body).and_then(
                 |mut it: serde_json::Map<_, _>| {

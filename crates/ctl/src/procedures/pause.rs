@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_client::members::leader_first;
+use primacy_client::members::responsive_first;
 use primacy_client::operations::{self, Status};
 use primacy_client::{Remote, Target, global_config};
 use primacy_model::{Cluster, Member};
@@ -22,7 +22,7 @@ pub(crate) async fn set(
 ) -> Result<Status, Failure> {
     let verb = if pause { "pause" } else { "resume" };
 
-    for member in leader_first(cluster) {
+    for member in responsive_first(cluster).await {
         let answer = operations::pause::set(remote, cluster, &member, pause).await;
         match answer.code {
             _ if answer.status == Status::Done => {

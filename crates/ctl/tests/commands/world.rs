@@ -268,7 +268,12 @@ async fn answer(
 ) -> Option<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
-    stream.read_line(&mut line).await.ok()?;
+    // A test of the address sends no request.
+    stream
+        .read_line(&mut line)
+        .await
+        .ok()
+        .filter(|length| *length > 0)?;
     let request = line.trim_end().trim_end_matches(" HTTP/1.1").to_owned();
     let (mut length, mut authorised) = (0, false);
     loop {

@@ -95,14 +95,18 @@ impl Agents {
                 self.client.read().clone(),
                 routes.read(|state| state.directory.scope.clone()),
             );
-            let mut has_seed = false;
-            for url in &self.router.config.members {
+            let (client, scope) = (&client, scope.as_deref());
+            let ask = |url: String| async move {
                 let answer = client
                     .get(&format!("{url}/patroni"), Instant::now() + REQUEST_TIMEOUT)
                     .await;
-                has_seed |= answer
-                    .is_ok_and(|it| it.json()["patroni"]["scope"].as_str() == scope.as_deref());
-            }
+                let is_seed =
+                    answer.is_ok_and(|it| it.json()["patroni"]["scope"].as_str() == scope);
+                is_seed.then_some(()).ok_or(())
+            };
+            let attempts =
+                primacy_net::Staggered::new(self.router.config.members.iter().cloned().map(ask));
+            let has_seed = attempts.first_success().await.is_ok();
             routes.update(|state, _| state.directory.setup.names_no_member = !has_seed);
             sleep(SEED_INTERVAL).await;
         }
