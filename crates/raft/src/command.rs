@@ -40,7 +40,7 @@ pub(crate) enum Action {
 }
 
 /// Identifies a request across retries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct RequestId {
     /// One per store handle, random.
     pub(crate) client: String,

@@ -25,6 +25,7 @@ use crate::members::{self, MemberChange, Membership, everyone};
 use crate::message::{Body, Call, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
 use crate::probes::Probes;
+use crate::proposals::Proposals;
 use crate::recovery;
 use crate::replica::{Notice, Replica};
 use crate::reports::ProblemLog;
@@ -53,6 +54,7 @@ pub(crate) struct Core {
     pub(crate) identity: Arc<Identity>,
     pub(crate) incarnation: RwLock<Arc<Incarnation>>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) proposals: Proposals,
     pub(crate) routes: Routes,
     /// Set while this member leads and may serve requests.
     pub(crate) epoch: Mutex<Option<LeaderEpoch>>,
@@ -364,8 +366,9 @@ impl Core {
                     refused(level::missing(self))
                 }
                 Body::Change { id, op } => {
-                    let action = Action::Serve { id, op };
-                    match propose(raft, epoch, action, deadline).await {
+                    let shared = self.proposals.answer_to(&id);
+                    let commit = || propose(raft, epoch, Action::Serve { id, op }, deadline);
+                    match shared.get_or_try_init(commit).await.cloned() {
                         Ok(Answer::Superseded) => unavailable("the leader has just changed"),
                         Ok(answer) => Reply::Answer(answer),
                         Err(reply) => reply,

@@ -59,6 +59,7 @@ mod node;
 mod overview;
 mod peers;
 mod probes;
+mod proposals;
 mod recovery;
 mod reign;
 mod remote_watch;

@@ -121,6 +121,7 @@ impl RaftNode {
             outside: Mutex::default(),
             identity: identity.clone(),
             incarnation: RwLock::new(incarnation),
+            proposals: Default::default(),
             routes: Routes::new(peers.clone()),
             peers,
             epoch: Mutex::new(None),

@@ -4,6 +4,8 @@ use primacy_dcs::{Condition, Outcome, WatchEvent};
 use tokio::time::{Instant, timeout_at};
 
 use super::{TestGroup, put, set, short, soon};
+use crate::command::{Answer, RequestId};
+use crate::message::{Body, Call, Reply};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_without_a_vote_writes_and_watches_without_any_one_voter() {
@@ -29,4 +31,33 @@ async fn a_host_without_a_vote_writes_and_watches_without_any_one_voter() {
         }
         group.cut(silent, false);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_copies_of_a_request_take_one_entry() {
+    let group = TestGroup::started(1).await;
+    group.wait_for_level().await;
+    let core = group.node(0).core();
+    let id = RequestId {
+        client: "test".into(),
+        seq: 0,
+        settled: 0,
+    };
+    let _waiting_copy = core.proposals.answer_to(&id);
+    let op = put("/k", "v", Condition::Always).into();
+    let call = Call {
+        body: Body::Change { id, op },
+        forwarded: false,
+        group: None,
+    };
+    let last = || core.standing().unwrap().last_log.unwrap().index;
+    let before = last();
+    for _ in 0..3 {
+        let reply = core.call(call.clone(), soon()).await;
+        assert!(
+            matches!(reply, Reply::Answer(Answer::Done { .. })),
+            "{reply:?}"
+        );
+    }
+    assert_eq!(last(), before + 1);
 }
