@@ -52,6 +52,16 @@ pub enum MemberChange {
     Remove(String),
 }
 
+/// Writes the arguments of `primacy store members`.
+impl std::fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            MemberChange::Add(address) => write!(f, "add {address}"),
+            MemberChange::Remove(address) => write!(f, "remove {address}"),
+        }
+    }
+}
+
 /// Returns the addresses of all members, those without a vote included.
 pub(crate) fn everyone(membership: &Membership) -> Vec<String> {
     let mut all: Vec<String> = membership

@@ -550,7 +550,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             ),
             Arg::new("ARGUMENTS").num_args(0..).action(ArgAction::Append),
             file("to", None, "migrate: an agent's configuration file with the section of the new store"),
-            flag("dry-run", "migrate: Check whether it is possible, and change nothing"),
+            flag("dry-run", "Print what the action would do, and change nothing"),
             format(),
             force(),
         ],

@@ -1,5 +1,6 @@
 //! Command-line parsing. [`grammar`] defines the commands and options.
 
+mod actions;
 mod grammar;
 mod host_options;
 
@@ -40,6 +41,9 @@ pub(crate) enum Reading {
 pub(crate) fn read(program: Program, arguments: Vec<OsString>) -> Result<Reading, Failure> {
     // Building the options of all subcommands would take a quarter of the CPU time of `list`.
     let named = subcommands(program, |name| arguments.iter().any(|word| word == name));
+    let named = named
+        .into_iter()
+        .map(|it| actions::with_help_of_action(it, &arguments));
     let mut command = without_subcommands(program).subcommands(named);
     if arguments.is_empty() {
         return Ok(Reading::Help {
@@ -418,6 +422,32 @@ mod tests {
         let options = options(Program::Primacy, "list").options;
         assert!(!options.is_set("dry-run"));
         options.is_set("dry_run");
+    }
+
+    #[test]
+    fn an_action_warns_of_the_options_of_other_actions() {
+        for (line, expected) in [
+            ("store backup f --to x", "`store backup` ignores --to"),
+            ("store members remove a:1 --force --dry-run -f json", ""),
+            ("backup list --full", "`backup list` ignores --full"),
+            ("backup list -- true", "`backup list` ignores -- COMMAND"),
+            ("backup run --if-due", ""),
+        ] {
+            assert_eq!(
+                options(Program::Primacy, line).options.ignored().concat(),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn an_action_has_its_own_help() {
+        let line = ["store", "backup", "--help"].map(OsString::from);
+        let Ok(Reading::Help { text, .. }) = read(Program::Primacy, line.into()) else {
+            panic!("no help");
+        };
+        assert!(text.starts_with("Usage: primacy store backup [OPTIONS] FILE"));
+        assert!(text.contains("--dry-run") && !text.contains("--to"));
     }
 
     #[test]

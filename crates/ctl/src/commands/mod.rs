@@ -137,6 +137,9 @@ async fn carry_out(
 ) -> Result<(), Failure> {
     let mut context = Context::new(program, parsed, surroundings)?;
     let context = &mut context;
+    for warning in context.options.ignored() {
+        context.warn(warning);
+    }
     match command {
         "backup" => backup::run(context).await,
         "restore" => restore::run(context).await,

@@ -42,10 +42,21 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
 }
 
+/// Ends a dry run.
+fn would(context: &mut Context, action: &str) -> Result<(), Failure> {
+    context.print(format!("The command would {action}. Nothing was changed."))
+}
+
 async fn backup(context: &mut Context, path: &Path) -> Result<(), Failure> {
     let client = embedded(context)?;
     let backup = client.backup(Instant::now() + STATUS_TIMEOUT).await;
     let backup = backup.map_err(Failure::refused)?;
+    if context.options.is_set("dry-run") {
+        return would(
+            context,
+            &format!("write {} keys to {}", backup.keys.len(), path.display()),
+        );
+    }
     // The configuration can contain passwords, and an earlier backup may be the only good one.
     let file = OpenOptions::new()
         .write(true)
@@ -75,6 +86,9 @@ async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
         context.print(key)?;
     }
     context.print("These keys are written to the store unless they exist. Changes since the backup are lost. The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may lack transactions. Members of the former store cannot return with their files.",)?;
+    if context.options.is_set("dry-run") {
+        return would(context, "restore these keys");
+    }
     let question = "Are you sure you want to restore the store?";
     context.confirm(question, "Aborted restore").await?;
     let restored = client
@@ -120,6 +134,9 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         "First make sure that the agents on {lost} and their PostgreSQL servers are stopped. If they only cannot be reached, they may \
          continue as a second cluster, with a primary of their own, until they reach {survivor}."
     ))?;
+    if context.options.is_set("dry-run") {
+        return would(context, &format!("give up {lost}"));
+    }
     let question = "Are you sure you want to give up these members?";
     context.confirm(question, "Aborted recovery").await?;
     client
@@ -163,6 +180,9 @@ async fn change_members(
         (MemberChange::Remove(_), None) => {
             refuse!("{address} is not a member of the store");
         }
+    }
+    if context.options.is_set("dry-run") {
+        return would(context, &format!("ask the store to {change}"));
     }
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     client

@@ -1,0 +1,123 @@
+//! The actions of `store` and `backup`. Each accepts all options of its command, because a refusal would break scripts.
+
+use std::ffi::OsString;
+
+use clap::Command;
+use clap::parser::ValueSource;
+
+use super::Options;
+
+struct Action {
+    /// The command and the action.
+    words: [&'static str; 2],
+    arguments: &'static str,
+    about: &'static str,
+    /// The options that this action reads, apart from those that all actions read.
+    options: &'static [&'static str],
+}
+
+const ACTIONS: [Action; 9] = [
+    Action {
+        words: ["store", "status"],
+        arguments: "",
+        about: "Show which members of the store respond",
+        options: &["format"],
+    },
+    Action {
+        words: ["store", "migrate"],
+        arguments: " --to FILE",
+        about: "Move the cluster to another store",
+        options: &["to"],
+    },
+    Action {
+        words: ["store", "members"],
+        arguments: " [add ADDRESS | remove ADDRESS]",
+        about: "List the voters of the embedded store, or add or remove one",
+        options: &["format"],
+    },
+    Action {
+        words: ["store", "backup"],
+        arguments: " FILE",
+        about: "Write the settings and the history in the embedded store to a new file",
+        options: &[],
+    },
+    Action {
+        words: ["store", "restore"],
+        arguments: " FILE",
+        about: "Write the keys of a backup that the embedded store lacks",
+        options: &[],
+    },
+    Action {
+        words: ["store", "recover"],
+        arguments: "",
+        about: "Continue the embedded store with one voter, after a permanent quorum loss",
+        options: &["format"],
+    },
+    Action {
+        words: ["backup", "enable"],
+        arguments: " --daily HH:MM",
+        about: "Turn on WAL archiving and daily backups with pgBackRest",
+        options: &["daily"],
+    },
+    Action {
+        words: ["backup", "list"],
+        arguments: "",
+        about: "List the backups, and the periods that can be restored",
+        options: &["format"],
+    },
+    Action {
+        words: ["backup", "run"],
+        arguments: " [-- COMMAND]",
+        about: "Take a backup, or run COMMAND, if this host has the primary",
+        options: &["if-due", "full", "COMMAND"],
+    },
+];
+
+impl Action {
+    fn ignores(&self, option: &str) -> bool {
+        !self.options.contains(&option) && ACTIONS.iter().any(|it| it.options.contains(&option))
+    }
+}
+
+/// Limits the help of a command to the action that the command line names, if it names one.
+pub(super) fn with_help_of_action(command: Command, line: &[OsString]) -> Command {
+    let name = command.get_name();
+    let mut words = line
+        .iter()
+        .skip_while(|it| *it != name)
+        .filter_map(|it| it.to_str());
+    let Some(action) = words.find_map(|word| ACTIONS.iter().find(|it| it.words == [name, word]))
+    else {
+        return command;
+    };
+    command
+        .about(action.about)
+        .override_usage(format!(
+            "primacy {} [OPTIONS]{}",
+            action.words.join(" "),
+            action.arguments
+        ))
+        .mut_args(|it| {
+            let is_ignored = action.ignores(it.get_id().as_str());
+            it.hide(is_ignored)
+        })
+}
+
+impl Options {
+    /// Returns a warning for each given option that the action does not read.
+    pub(crate) fn ignored(&self) -> Vec<String> {
+        let words = [&self.command, self.text("ACTION").unwrap_or_default()];
+        let Some(action) = ACTIONS.iter().find(|it| it.words == words) else {
+            return Vec::new();
+        };
+        let is_given = |name| self.matches.value_source(name) == Some(ValueSource::CommandLine);
+        let names = self.matches.ids().map(clap::Id::as_str);
+        names
+            .filter(|it| action.ignores(it) && is_given(*it))
+            .map(|it| {
+                let dashes = if it == "COMMAND" { "-- " } else { "--" };
+                format!("`{}` ignores {dashes}{it}", words.join(" "))
+            })
+            .collect()
+    }
+}
