@@ -84,6 +84,11 @@ async fn loss_of_the_first_hosts_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn votes_follow_the_hosts_as_root() -> Result<()> {
+    follow(&["tests/manual/voters.md"], false).await
+}
+
+#[tokio::test]
 async fn restores_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/restores.md"], false).await
 }

@@ -42,6 +42,7 @@ mod transient;
 mod unlisted;
 mod upgrade;
 mod upstream;
+mod votes;
 mod watchdog;
 mod witness;
 

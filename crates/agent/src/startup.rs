@@ -25,6 +25,7 @@ use crate::fencing::Fencing;
 use crate::logging::{self, Logging};
 use crate::shell::Signals;
 use crate::supervisor::SystemdNotifier;
+use crate::votes::Votes;
 use crate::{problems, settings, stores, watchdog};
 
 /// Maximum time for a check of the binaries or the data directory.
@@ -98,11 +99,21 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         supervisor,
     };
     let node = opened.node.as_ref().map(RaftNode::observer);
+    let votes = match (&config.dcs, &opened.node) {
+        (DcsSection::Raft(section), Some(node)) => {
+            node.observer().set_site(config.site.clone());
+            Votes::start(section, node, joined.store.clone(), &config.name, false)
+        }
+        _ => None,
+    };
     let Stopped {
         exit,
         logging,
         is_paused,
     } = serve(host, joined, node, Registrar::new(opened.services), signals).await?;
+    if let Some(votes) = votes.filter(|_| exit.code == 0 && !is_paused) {
+        votes.hand_over().await;
+    }
     if let DcsSection::Raft(section) = &config.dcs {
         problems::warn_of_lost_majority(section, is_paused).await;
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use primacy_config::{WitnessConfig, layers};
+use primacy_dcs::ClusterStore;
 use primacy_model::chain;
 use primacy_raft::RaftNode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,6 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::logging::{self, LogHandle, Logging};
 use crate::startup::{environment, exit_code, must_exist, umask};
 use crate::supervisor::SystemdNotifier;
+use crate::votes::Votes;
 
 /// Time between two updates of the reported status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +45,7 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
     let node = RaftNode::start((&config.raft).into()).await?;
+    let votes = keep_votes(&config, &node);
     let mut supervisor = SystemdNotifier::of_process();
     supervisor.ready();
     let mut status_ticks = interval(STATUS_INTERVAL);
@@ -79,11 +82,25 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
         }
     }
     supervisor.stopping();
+    if let Some(votes) = votes {
+        votes.hand_over().await;
+    }
     crate::problems::warn_of_lost_majority(&config.raft, false).await;
     node.shutdown().await;
     tracing::info!("the witness has stopped on request");
     let logged = logging.close(Duration::from_secs(2));
     Ok(if logged { 0 } else { logging::BROKEN })
+}
+
+fn keep_votes(config: &WitnessConfig, node: &RaftNode) -> Option<Votes> {
+    let text = |key: &str| config.tree[key].as_str();
+    let cluster = ClusterStore::new(
+        node.store(),
+        text("namespace").unwrap_or("service"),
+        text("scope")?,
+    );
+    node.observer().set_site(config.site.clone());
+    Votes::start(&config.raft, node, cluster, text("name")?, true)
 }
 
 /// Rereads and returns the configuration. Only the site and the log settings take effect without a restart.

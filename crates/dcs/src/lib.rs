@@ -11,6 +11,7 @@ mod etcd2;
 mod etcd3;
 #[cfg(test)]
 mod fuzz;
+mod hosts;
 mod http;
 mod kubernetes;
 mod majority;
@@ -22,6 +23,7 @@ mod namespace;
 mod store;
 mod takeover;
 mod upgrade;
+mod voters;
 pub mod watch;
 mod zookeeper;
 
@@ -31,6 +33,7 @@ pub use consul::{Consul, Service, Services};
 pub use etcd::{Discovery, EtcdConfig, EtcdError};
 pub use etcd2::Etcd2;
 pub use etcd3::Etcd3;
+pub use hosts::Host;
 pub use kubernetes::{Access, Kubernetes, KubernetesError};
 pub use majority::Majority;
 pub use memory::{Fault, MemoryStore};
@@ -42,4 +45,5 @@ pub use store::{
     StoreMember, StoreMemberState, Unchanged, WatchEvent, Write,
 };
 pub use takeover::Takeover;
+pub use voters::{Seat, Seats, VoteChange};
 pub use zookeeper::ZooKeeper;

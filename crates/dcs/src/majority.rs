@@ -50,6 +50,11 @@ impl Majority {
         self.responding() == self.needed()
     }
 
+    /// Returns the voters of which each is needed for the majority.
+    pub fn indispensable(&self) -> impl Iterator<Item = &StoreMember> {
+        self.voters().filter(|_| self.is_minimal())
+    }
+
     /// Returns the sites whose loss would leave no majority. A voter without a site counts as a survivor.
     pub fn indispensable_sites(&self) -> BTreeSet<String> {
         let is_indispensable = |site: &String| {
@@ -64,7 +69,7 @@ impl Majority {
     pub fn loss(&self) -> Option<Problem> {
         let remedy = match self.is_embedded {
             true => {
-                "Start them. If they are lost permanently, run `primacy store recover` on a remaining host; they must not return with their old files"
+                "Start them. If they are lost permanently, run `primacy store recover` on a remaining host. If they boot later, they must be able to reach that host, or they may revive the old store"
             }
             false => "Start them",
         };

@@ -162,6 +162,18 @@ impl RaftClient {
         self.insist(survivor, &request, deadline).await?
     }
 
+    /// Returns whether the host at this address responds, and so could be given a vote.
+    pub(crate) async fn can_vote(&self, address: &str, deadline: Instant) -> bool {
+        let asked = self
+            .outside
+            .peers
+            .ask(address, Lane::Calls, &Request::Probe, deadline);
+        matches!(
+            timeout_at(deadline, asked).await,
+            Ok(Ok(Reply::Standing(_)))
+        )
+    }
+
     /// Returns the name of the group.
     pub(crate) async fn group(&self, deadline: Instant) -> Result<String, String> {
         let (standings, _) = self.outside.standings(deadline).await;

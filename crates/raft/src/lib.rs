@@ -70,6 +70,7 @@ mod server;
 mod store;
 mod tls;
 mod types;
+mod votes;
 mod watch;
 
 pub use backup::{Backup, Restored};

@@ -64,6 +64,15 @@ impl Observer {
         *self.0.site.lock() = site;
     }
 
+    pub fn site(&self) -> Option<String> {
+        self.0.site.lock().clone()
+    }
+
+    /// Returns whether this host leads the store.
+    pub fn leads(&self) -> bool {
+        self.0.lock_epoch().is_some()
+    }
+
     /// Uses the responses of the regular exchange, and asks only the members that have missed it.
     pub async fn overview(&self) -> Overview {
         let recent = || {

@@ -37,6 +37,7 @@ pub fn grouped(problems: &[Problem]) -> Vec<Cause> {
             // With a subject, the store has its majority for now.
             let follows = |it: &mut Problem| {
                 it.is(ProblemKind::StoreMemberSilent)
+                    || it.is(ProblemKind::Indispensable)
                     || it.is(ProblemKind::StoreNoMajority) && !it.subjects.is_empty()
             };
             let consequences: Vec<Problem> = problems.extract_if(.., follows).collect();

@@ -13,6 +13,7 @@ mod sites;
 mod store;
 #[cfg(test)]
 mod tests;
+mod voters;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,6 +41,7 @@ use report::Doubt;
 pub use report::{Backups, Failover, Period, ProxyFindings, Report};
 use routers::router_advice;
 pub use routers::{distinct_routers, router_line, router_sessions};
+pub use voters::{indispensable_hosts, quorum_warning};
 
 /// Time after which a failover counts as untested.
 const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
@@ -89,6 +91,7 @@ pub(crate) struct MemberFacts {
 #[derive(Default)]
 pub(crate) struct StoreFacts {
     pub majority: Option<Majority>,
+    pub(crate) hosts: Vec<primacy_dcs::Host>,
     pub(crate) read_time: Duration,
     /// Roles or states changed while the members were asked, so their responses may not fit the cluster.
     pub has_changed: bool,
@@ -113,7 +116,11 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
             Some(problem) => problems.extend(hidden.is_empty().then_some(problem)),
             None => problems.extend(facts.unintended_exclusions(&forecast)),
         }
-        problems.extend(facts.majority_lost_with_leader());
+        problems.extend(
+            facts
+                .majority_lost_with_leader()
+                .or_else(|| facts.indispensable_voters()),
+        );
     }
     problems.extend(facts.store_problems());
     problems.extend(shared_addresses(cluster));
@@ -175,6 +182,10 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
                 .values()
                 .flatten()
                 .flat_map(|it| it.advice.clone())
+                .chain(match is_switchover {
+                    true => facts.indispensable_voters(),
+                    false => facts.indispensable_standby(),
+                })
                 .collect(),
         ),
         is_switchover,

@@ -3,12 +3,28 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools;
-use primacy_dcs::Majority;
+use primacy_dcs::{Majority, StoreMemberState};
 use primacy_model::{Problem, ProblemKind, StoreView};
 
-use super::{Facts, StoreFacts, endpoint, is_local};
+use super::{Facts, StoreFacts, endpoint, indispensable_hosts, is_local, quorum_warning};
 
 impl Facts<'_> {
+    /// Stops counting each voter that does not respond to its own agent. With a full disk, it responds to others now and then.
+    pub(crate) fn discount_failing_voters(&mut self) {
+        let failing = self.views().filter(|it| it.unreached.contains(&it.address));
+        let failing = failing.map(|it| it.address.clone()).collect_vec();
+        for voter in self
+            .store
+            .majority
+            .iter_mut()
+            .flat_map(|it| &mut it.members)
+        {
+            if failing.contains(&voter.address) {
+                voter.state = StoreMemberState::CatchingUp;
+            }
+        }
+    }
+
     pub(super) fn store_problems(&self) -> Vec<Problem> {
         let StoreFacts {
             majority,
@@ -27,6 +43,7 @@ impl Facts<'_> {
             ));
         }
         found.extend(majority.iter().flat_map(Majority::problems));
+        self.advise_on_votes(&mut found);
         let limit = self.global.retry_timeout;
         if *read_time > limit / 4 {
             let text = format!(
@@ -59,7 +76,7 @@ impl Facts<'_> {
         found
     }
 
-    fn views(&self) -> impl Iterator<Item = &StoreView> {
+    pub(super) fn views(&self) -> impl Iterator<Item = &StoreView> {
         self.members
             .keys()
             .filter_map(|it| self.of(it)?.store.as_ref())
@@ -79,7 +96,7 @@ impl Facts<'_> {
                 .iter()
                 .map(|it| (view.address.as_str(), it.as_str()))
         });
-        links.filter(|it| runs(it.1)).collect()
+        links.filter(|it| it.0 != it.1 && runs(it.1)).collect()
     }
 
     fn describe_links(&self) -> Option<String> {
@@ -101,7 +118,8 @@ impl Facts<'_> {
             .store
             .majority
             .as_ref()
-            .filter(|it| it.loss().is_none())?;
+            // This host may not be allowed to reach all members of an external store.
+            .filter(|it| it.is_embedded || it.loss().is_none())?;
         let leader = self.cluster.leader_member()?;
         let host = leader.data.connection()?.host;
         let is_member = |host: &str| {
@@ -123,8 +141,12 @@ impl Facts<'_> {
                     it.host == host || majority.is_embedded && !is_member(&it.host)
                 }),
             }
-        })?;
-        survivors.remove(lost);
+        });
+        match lost {
+            Some(index) => _ = survivors.remove(index),
+            None if majority.is_embedded => {}
+            None => return None,
+        }
         // One member must reach a majority.
         let broken = self.broken_links();
         let reach = |one: &str| {
@@ -138,8 +160,13 @@ impl Facts<'_> {
             Some(links) => format!(": {links}"),
             None => ". Start or add another one".into(),
         };
+        let hosts = indispensable_hosts(self.cluster, majority);
+        let others = quorum_warning(&hosts)
+            .filter(|_| majority.responding() > 1)
+            .map(|it| format!(". {it}"))
+            .unwrap_or_default();
         let text = format!(
-            "without the host of {}, {count} of {} members of the store would respond, and {} are needed{remedy}",
+            "without the host of {}, {count} of {} members of the store would respond, and {} are needed{remedy}{others}",
             leader.name,
             majority.members.len(),
             majority.needed()

@@ -617,3 +617,65 @@ fn a_switchover_is_advised_only_for_a_disk_that_the_standbys_do_not_share() {
         assert_eq!(line.contains("switchover"), is_advised, "{line}");
     }
 }
+
+/// A cluster of `init` with an embedded store. Each member's host has this state there, or no vote.
+fn with_votes(cluster: &Cluster, states: [Option<StoreMemberState>; 3]) -> Facts<'_> {
+    let (mut facts, mut members) = (facts(cluster, [9, 9, 9]), Vec::new());
+    for (state, number) in states.into_iter().zip(1..) {
+        let (name, address) = (format!("pg{number}"), format!("10.0.0.1{number}:2380"));
+        member(&mut facts, &name).store = Some(primacy_model::StoreView {
+            address: address.clone(),
+            unreached: Vec::new(),
+        });
+        members.extend(state.map(|state| StoreMember {
+            address: address.clone(),
+            state,
+            site: None,
+        }));
+        facts.store.hosts.push(primacy_dcs::Host {
+            address,
+            name: Some(name),
+            ..Default::default()
+        });
+    }
+    facts.store.majority = Some(Majority {
+        members,
+        is_embedded: true,
+    });
+    facts
+}
+
+#[test]
+fn fragile_votes_are_named_with_their_remedy() {
+    use StoreMemberState::{CatchingUp, Follower, Silent};
+    let (cluster, votes) = (cluster(), Some(Follower));
+    for (states, status, expected) in [
+        ([votes, votes, votes], 0, "would work"),
+        ([None, votes, None], 1, "Writes stop if pg2 is lost"),
+        (
+            [votes, votes, None],
+            2,
+            "Run `primacy store members add 10.0.0.13:2380` [store.size]",
+        ),
+        ([votes, Some(CatchingUp), None], 2, "would fail"),
+        ([votes, votes, Some(Silent)], 2, "`primacy forget pg3`"),
+    ] {
+        let report = judge(&with_votes(&cluster, states), None);
+        assert!(report.text().contains(expected), "{}", report.text());
+        assert_eq!(report.status(), status, "{states:?}");
+    }
+}
+
+#[test]
+fn a_voter_that_cannot_reach_itself_does_not_count() {
+    let cluster = cluster();
+    let mut facts = with_votes(&cluster, [Some(StoreMemberState::Follower); 3]);
+    let view = member(&mut facts, "pg3").store.as_mut().unwrap();
+    view.unreached.push(view.address.clone());
+    facts.discount_failing_voters();
+    let text = findings(&facts);
+    assert!(
+        text.contains("would fail") && !text.contains("firewall"),
+        "{text}"
+    );
+}

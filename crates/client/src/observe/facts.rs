@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, TimingLimits};
-use primacy_dcs::{Majority, Store};
+use primacy_dcs::{Host, Majority, Store};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
 use primacy_net::{HttpClient, Method};
@@ -58,6 +58,7 @@ pub async fn routine_check(
     let cluster = remote.read(&target).await.ok()?;
     let mut facts = collect(&remote, &target, &cluster, Depth::Routine).await;
     facts.store.majority = facts.store.majority.or(embedded);
+    facts.discount_failing_voters();
     judge(&facts, None).settled().to_verdict(facts.now)
 }
 
@@ -132,27 +133,31 @@ pub async fn collect<'a>(
         .members
         .iter()
         .map(|member| async { (member.name.clone(), ask(remote, member, depth).await) });
-    let (members, majority) = tokio::join!(join_all(members), remote.majority());
+    let hosts = Host::all(&*remote.store, Instant::now() + RESPONSE_TIMEOUT);
+    let (members, majority, hosts) = tokio::join!(join_all(members), remote.majority(), hosts);
     let mut members = members.into_iter().collect();
     fetch_archived(remote, cluster, &mut members).await;
     if began.elapsed() > STATUS_MAX_AGE {
         refresh_statuses(remote, cluster, &mut members).await;
     }
     let later = remote.read(target).await;
-    Facts {
+    let mut facts = Facts {
         scope: &target.scope,
         cluster,
         global: global_config(cluster),
         members,
         store: StoreFacts {
             majority,
+            hosts: hosts.unwrap_or_default(),
             read_time,
             has_changed: later.as_ref().is_ok_and(|it| roles(it) != roles(cluster)),
             is_outdated: !later.is_ok_and(|it| it.leader_name() == cluster.leader_name()),
             problems: remote.store.problems(),
         },
         now: Timestamp::now(),
-    }
+    };
+    facts.discount_failing_voters();
+    facts
 }
 
 async fn refresh_statuses(

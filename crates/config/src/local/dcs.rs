@@ -259,6 +259,13 @@ impl Url {
 }
 
 impl RaftSection {
+    /// Returns whether the section is as `primacy init` and `primacy join` write it. Only then do votes move without an operator.
+    pub fn is_generated(&self) -> bool {
+        let has_own_keys =
+            |it: &RaftTls| it.cacert.ends_with("members.pem") && it.cert.ends_with("host.pem");
+        !self.create && self.tls.as_ref().is_some_and(has_own_keys)
+    }
+
     /// The section of `root`, empty when it is absent.
     pub(crate) fn of(root: &Map) -> Result<RaftSection, ConfigError> {
         RaftSection::parse(Section::or_empty("raft", root, "raft")?)

@@ -66,7 +66,7 @@ const SUMMARIES: [Summary; 36] = [
     Summary(
         "forget",
         "[OPTIONS] MEMBER_NAME",
-        "Drop the slot of a member that was removed, and stop reporting it",
+        "Remove a stopped or lost member or witness: drop its slot and, in a cluster of `init`, move its vote",
     ),
     Summary(
         HAPROXY_CONFIG,

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use itertools::Itertools;
 use primacy_client::store_deadline;
-use primacy_config::HostPort;
-use primacy_dcs::{Majority, StoreMemberState};
+use primacy_config::{DcsSection, HostPort};
+use primacy_dcs::{Host, Majority, StoreMemberState};
 use primacy_raft::{Backup, MemberChange, Overview, Remains};
 use tokio::time::Instant;
 
@@ -111,12 +111,7 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
     let client = embedded(context)?;
     let remains = client.remains(Instant::now() + STATUS_TIMEOUT).await;
     let remains = remains.map_err(Failure::refused)?;
-    let Remains {
-        survivor,
-        others,
-        lost,
-        ..
-    } = &remains;
+    let Remains { survivor, lost, .. } = &remains;
     let lost = match lost.is_empty() {
         true => "all other hosts".into(),
         false => lost.join(", "),
@@ -144,16 +139,18 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         .await
         .map_err(Failure::refused)?;
     status(context).await?;
-    if !others.is_empty() {
-        context.print(format!(
-            "{} can join again: stop the agent or witness there, move away its file in raft.data_dir, start it, and run \
-             `store members add`",
-            others.join(", ")
-        ))?;
-    }
-    context.print(
-        "Now add other members with `store members add`: one member alone survives no failure.",
-    )
+    context.print(match is_generated(context)? {
+        true => "One voter survives no failure. Hosts that return or join get their votes as soon as three hosts run.",
+        false => "Now add other members with `store members add`: one member alone survives no failure.",
+    })?;
+    context.print(format!(
+        "A host that was given up joins the new store when it boots. It must then be able to reach {survivor}, or another host that knows \
+         of this recovery: without that, a majority of the old store revives it, with a second primary."
+    ))
+}
+
+fn is_generated(context: &Context) -> Result<bool, Failure> {
+    Ok(matches!(context.store_section()?, DcsSection::Raft(it) if it.is_generated()))
 }
 
 /// `store members add` and `store members remove`.
@@ -174,6 +171,8 @@ async fn change_members(
         // The change may have been interrupted before.
         (MemberChange::Add(_), None | Some(StoreMemberState::CatchingUp))
         | (MemberChange::Remove(_), Some(_)) => {}
+        // The agents may have been faster than the operator.
+        (MemberChange::Add(_), Some(_)) if is_generated(context)? => {}
         (MemberChange::Add(_), Some(_)) => {
             refuse!("{address} is already a member of the store");
         }
@@ -189,6 +188,10 @@ async fn change_members(
         .change_members(&change, deadline)
         .await
         .map_err(Failure::refused)?;
+    if is_generated(context)? {
+        let is_removal = matches!(change, MemberChange::Remove(_));
+        Host::set_removed(&*client.store(), &address, is_removal, store_deadline()).await?;
+    }
     status(context).await
 }
 

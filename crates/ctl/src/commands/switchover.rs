@@ -1,12 +1,13 @@
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use itertools::Itertools;
+use primacy_client::check::{indispensable_hosts, quorum_warning};
 use primacy_client::members::leader;
 use primacy_client::operations::switchover::{Plan, confirmation, request};
 use primacy_client::operations::{Outcome, Status, failover, synchronous};
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_config::SynchronousMode;
-use primacy_dcs::Expected;
+use primacy_dcs::{Expected, Host, Majority};
 use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
 
 use super::sessions;
@@ -21,6 +22,9 @@ pub(super) use primacy_client::operations::switchover::Kind;
 
 /// The leader's refusal of an asynchronous candidate.
 const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
+
+/// Maximum time for the voters of the store to respond. Only a warning depends on them.
+const VOTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     if context.options.is_set("dry-run") {
@@ -122,6 +126,27 @@ async fn offer(
     }
 }
 
+/// Names the hosts whose loss would stop writes after the switchover.
+async fn fragile_quorum(
+    remote: &Remote,
+    cluster: &Cluster,
+    candidate: Option<&Member>,
+) -> Option<String> {
+    let store = Some(&*remote.store).filter(|it| it.kind() == "raft")?;
+    let deadline = tokio::time::Instant::now() + VOTERS_TIMEOUT;
+    let (majority, hosts) = tokio::join!(Majority::of(store, deadline), Host::all(store, deadline));
+    let majority = majority?;
+    let mut text = quorum_warning(&indispensable_hosts(cluster, &majority))?;
+    let may_vote = hosts.iter().flatten().filter(|it| !it.was_removed);
+    if majority.members.len() == 1 && may_vote.count() > 1 && !global_config(cluster).pause {
+        let next = candidate.map_or("the new leader", |it| it.name.as_str());
+        text += &format!(
+            ". The only vote follows the leader within seconds, and writes then depend on {next}"
+        );
+    }
+    Some(text)
+}
+
 /// Returns how long the candidate may wait for the end of a bridge, and why.
 fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<String> {
     let delay = Some(primacy_ha::bridge_delay(cluster)).filter(|it| !it.is_zero())?;
@@ -188,6 +213,12 @@ async fn plan(
         }
     }
 
+    if kind == Kind::Switchover
+        && context.program == Program::Primacy
+        && let Some(text) = fragile_quorum(remote, cluster, candidate.as_ref()).await
+    {
+        context.warn(text);
+    }
     let demoting = leader
         .as_ref()
         .map(|leader| format!(", demoting current leader {}", leader.name));

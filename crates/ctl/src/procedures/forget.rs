@@ -1,15 +1,17 @@
-//! `forget`: ends the retention of an absent member's slot before `member_slots_ttl`.
+//! `forget`: removes a stopped or lost host. It moves the host's vote, and drops its slot before `member_slots_ttl`.
 
 use std::time::Duration;
 
-use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
-use primacy_client::observe::facts::request_tests;
+use primacy_client::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use primacy_client::operations::overrides::{Overrides, Setting};
-use primacy_model::slot_name;
+use primacy_client::{Remote, Target, global_config};
+use primacy_model::{Cluster, Member, slot_name};
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::steps::Progress;
+use super::voters;
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -25,35 +27,142 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .text("MEMBER_NAME")
         .unwrap_or_default()
         .to_owned();
-    let (slot, cluster) = (slot_name(&name), remote.read(&target).await?);
-    let global = global_config(&cluster);
-    if cluster.member(&name).is_some() {
-        refuse!(
-            "{name} is still a member. Stop its agent, and wait up to {} s until `primacy list` no longer shows it",
-            global.ttl.as_secs()
-        );
+    let cluster = remote.read(&target).await?;
+    let mut seats = match voters::store_port(context) {
+        Some(port) => voters::survey(context, &cluster, port, None).await?,
+        None => primacy_dcs::Seats::default(),
+    };
+    for seat in &mut seats.0 {
+        seat.leaves = slot_name(seat.host.label()) == slot_name(&name) || seat.host.address == name;
     }
-    if cluster.absent_members().all(|it| it != slot) {
-        return context.print(format!(
+    let cluster = without_member(context, &remote, &target, cluster, &name).await?;
+    if seats.0.iter().any(|it| it.leaves && it.responds) {
+        refuse!("{name} still runs. Stop its agent or witness first");
+    }
+    let slot = slot_name(&name);
+    let has_slot = cluster.absent_members().any(|it| it == slot);
+    let has_seat = seats.0.iter().any(|it| it.leaves);
+    if !has_slot && !has_seat {
+        context.print(format!(
             "Cluster {} retains no slot for {name}.",
             target.scope
+        ))?;
+        return name_silent_voters(context, &remote).await;
+    }
+    let leader = cluster
+        .leader_member()
+        .filter(|_| !global_config(&cluster).pause);
+    if has_slot && leader.is_none() {
+        refuse!("only the leader of a cluster that is not paused drops slots");
+    }
+    let question = match (has_slot, has_seat) {
+        (true, true) => format!(
+            "If {name} returns, it may need a new copy. Drop its slot, and remove it from the store?"
+        ),
+        (true, false) => format!("If {name} returns, it may need a new copy. Drop its slot?"),
+        (false, _) => format!("Remove {name} from the store?"),
+    };
+    context.confirm(&question, "Aborted").await?;
+    if let Some(port) = voters::store_port(context).filter(|_| has_seat) {
+        // The leader and the voters may have changed meanwhile.
+        let mut now = voters::survey(context, &remote.read(&target).await?, port, None).await?;
+        for seat in &mut now.0 {
+            seat.leaves =
+                (seats.0.iter()).any(|it| it.leaves && it.host.address == seat.host.address);
+        }
+        voters::settle(context, &now).await?;
+        if let [only] = now.choose()[..] {
+            context.print(format!("{} has the only vote, so its loss stops writes. High availability needs three hosts.", only.host.label()))?;
+        }
+    } else {
+        name_silent_voters(context, &remote).await?;
+    }
+    match leader.filter(|_| has_slot) {
+        Some(leader) => {
+            drop_slot(context, &remote, &target, &cluster, leader, slot).await?;
+            context.print(format!(
+                "{name} is forgotten, and the members drop its slot."
+            ))?;
+        }
+        None => context.print(format!("{name} is forgotten."))?,
+    }
+    if context.has_own_authorities() {
+        context.print("Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.")?;
+    }
+    Ok(())
+}
+
+/// Returns the cluster after the member's key has expired. Only that proves that an agent which does not respond is gone.
+async fn without_member(
+    context: &Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: Cluster,
+    name: &str,
+) -> Result<Cluster, Failure> {
+    let Some(member) = cluster.member(name) else {
+        return Ok(cluster);
+    };
+    if remote.store.member_keys_expire()
+        && remote
+            .get(member, "liveness", RESPONSE_TIMEOUT)
+            .await
+            .is_err()
+    {
+        Progress::of(context).step(format!("Waiting until the member key of {name} expires."));
+        // An election in the store restarts all leases.
+        let deadline = Instant::now() + 2 * global_config(&cluster).ttl;
+        loop {
+            let (cluster, is_late) = (remote.read(target).await?, Instant::now() > deadline);
+            if cluster.member(name).is_none() && (is_late || cluster.leader_member().is_some()) {
+                return Ok(cluster);
+            }
+            if is_late {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    refuse!("{name} is still a member. Stop its agent first")
+}
+
+/// Names the votes that may belong to a host whose address is unknown.
+async fn name_silent_voters(context: &Context, remote: &Remote) -> Result<(), Failure> {
+    if remote.store.kind() != "raft" {
+        return Ok(());
+    }
+    let command = voters::store_port(context).map_or("store members remove", |_| "forget");
+    let members = remote
+        .store
+        .members(Instant::now() + RESPONSE_TIMEOUT)
+        .await?;
+    for voter in members
+        .iter()
+        .filter(|it| it.state == primacy_dcs::StoreMemberState::Silent)
+    {
+        Progress::of(context).step(format!(
+            "{0} has a vote, and does not respond. If it is lost, run `primacy {command} {0}`.",
+            voter.address
         ));
     }
-    let Some(leader) = cluster.leader_member().filter(|_| !global.pause) else {
-        refuse!("only the leader of a cluster that is not paused drops slots");
-    };
-    context
-        .confirm(
-            &format!("If {name} returns, it may need a new copy. Drop its slot?"),
-            "Aborted",
-        )
-        .await?;
+    Ok(())
+}
+
+async fn drop_slot(
+    context: &mut Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    leader: &Member,
+    slot: String,
+) -> Result<(), Failure> {
+    let global = global_config(cluster);
     let signal = termination()?;
     context.console.set_terminal_in_use(true);
-    let mut overrides = Overrides::new(&remote, &target);
+    let mut overrides = Overrides::new(remote, target);
     let dropped = async {
         while !remote
-            .read(&target)
+            .read(target)
             .await
             .is_ok_and(|it| !it.status.retain_slots.contains(&slot))
         {
@@ -61,7 +170,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         }
         // The leader must look for problems while it knows that the slot has not just expired.
         sleep(global.loop_wait).await;
-        let _ = request_tests(&remote, leader, &json!({"routine": true}), REQUEST_TIMEOUT).await;
+        let _ = request_tests(remote, leader, &json!({"routine": true}), REQUEST_TIMEOUT).await;
     };
     let limit = global.ttl + REQUEST_TIMEOUT;
     let outcome = match overrides
@@ -83,12 +192,5 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .restore()
         .await
         .and(outcome)
-        .map_err(Failure::Refused)?;
-    context.print(format!(
-        "{name} is forgotten, and the members drop its slot."
-    ))?;
-    if context.has_own_authorities() {
-        context.print("Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.")?;
-    }
-    Ok(())
+        .map_err(Failure::Refused)
 }

@@ -11,3 +11,4 @@ pub(crate) mod restore;
 pub(crate) mod setup;
 mod steps;
 pub(crate) mod upgrade;
+mod voters;

@@ -77,6 +77,10 @@ kinds! {
         => "Start it, or replace it.";
     StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
         => "Add a member. For the embedded store, a witness is enough.";
+    StoreVoters "store.voters" Warning: "In a cluster of `primacy init`, other voters would survive more failures. A check finds it."
+        => "The agents usually move the votes within seconds. Otherwise run the commands in the message.";
+    Indispensable "member.indispensable" Warning: "The loss of one host would stop writes: the embedded store needs its vote, or strict synchronous mode needs its standby. A check finds it."
+        => "Start the missing hosts, or add a member. For the store, a witness is enough.";
     StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. It is reported while a member runs Patroni or Primacy 0.1.0; later releases verify each renewal."
         => "Update etcd to 3.4.31, 3.5.13, or later.";
     StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. A check finds it."

@@ -19,7 +19,7 @@ const MAX_JOBS: usize = 3;
 const RESULT_MAX_AGE: Duration = Duration::from_secs(900);
 
 const REPLACEMENT: &str = "Start its host and its agent; it rejoins by itself. If the host is gone, add a new member, and run \
-    `primacy forget` for this one. With the embedded store, run `primacy store members remove` with its address first.";
+    `primacy forget` for this one. With the embedded store and hand-written files, run `primacy store members remove` with its address first.";
 
 /// Each state has a symbol of its own, so that none is shown by color alone.
 pub(super) fn symbol(health: Health) -> Markup {

@@ -1,0 +1,186 @@
+//! Keeps the votes of a cluster of `primacy init` where [`Seats`] wants them, in agents and witnesses.
+//!
+//! Commands and other hosts may change the voters at the same time. That is safe, because the store applies one change at a time, and
+//! refuses one that leaves no quorum. Nothing changes in a pause: its procedures restart all agents, and the primary needs no store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use primacy_client::global_config;
+use primacy_config::local::RaftSection;
+use primacy_dcs::{ClusterStore, Host, Seats, VoteChange};
+use primacy_raft::{Observer, RaftClient, RaftConfig, RaftNode};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::clock::within;
+
+/// Time between two comparisons of the voters with the choice.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Comparisons that must confirm a result. A host that stops is gone by then, and `join` has made its own changes.
+const CONFIRMATIONS: usize = 2;
+/// Time after a failed change. Its cause, such as a firewall, usually lasts.
+const RETRY_DELAY: Duration = Duration::from_secs(20);
+/// Maximum time for a request to the store. It is longer than an election.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for one change. A new voter copies a few megabytes.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time by which a handover delays the exit. systemd allows a minute for the whole stop.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) struct Votes {
+    keeper: Arc<Keeper>,
+    task: JoinHandle<()>,
+}
+
+struct Keeper {
+    own: Host,
+    config: RaftConfig,
+    node: Observer,
+    cluster: ClusterStore,
+}
+
+impl Votes {
+    /// Returns `None` for a hand-written section, whose voters only an operator changes.
+    pub(crate) fn start(
+        section: &RaftSection,
+        node: &RaftNode,
+        cluster: ClusterStore,
+        name: &str,
+        is_witness: bool,
+    ) -> Option<Votes> {
+        section.is_generated().then(|| {
+            let keeper = Arc::new(Keeper {
+                own: Host {
+                    address: node.status().addr,
+                    name: Some(name.into()),
+                    is_witness,
+                    ..Host::default()
+                },
+                config: section.into(),
+                node: node.observer(),
+                cluster,
+            });
+            Votes {
+                task: tokio::spawn(keeper.clone().run()),
+                keeper,
+            }
+        })
+    }
+
+    /// Gives this host's vote away if the store would have no quorum without it. The node must still run.
+    pub(crate) async fn hand_over(self) {
+        self.task.abort();
+        let result = timeout(HANDOVER_TIMEOUT, self.keeper.hand_over()).await;
+        if let Err(error) =
+            result.unwrap_or_else(|_| Err(anyhow!("the store did not respond in time")))
+        {
+            tracing::warn!("this host could not hand over its vote in the store: {error}");
+        }
+    }
+}
+
+impl Keeper {
+    async fn run(self: Arc<Self>) {
+        loop {
+            self.register().await;
+            if let Err(error) = self.settle_while_leading().await {
+                tracing::warn!("the voters of the store could not be changed: {error}");
+                sleep(RETRY_DELAY).await;
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Must be repeated, because a reload may change the site, and `store recover` may empty the store.
+    async fn register(&self) {
+        let own = Host {
+            site: self.node.site(),
+            ..self.own.clone()
+        };
+        if let Err(error) = own
+            .register(&**self.cluster.store(), within(REQUEST_TIMEOUT))
+            .await
+        {
+            tracing::debug!("this host could not register in the store: {error}");
+        }
+    }
+
+    async fn settle_while_leading(&self) -> Result<()> {
+        if !self.node.leads() {
+            return Ok(());
+        }
+        let client = self.client().await?;
+        let (mut previous, mut confirmations) = (Vec::new(), 0);
+        while self.node.leads() {
+            // The problem monitor reports a store that does not respond.
+            let changes = self
+                .seats(&client)
+                .await
+                .unwrap_or_default()
+                .unattended_changes();
+            confirmations = if changes == previous && !changes.is_empty() {
+                confirmations + 1
+            } else {
+                0
+            };
+            if confirmations == CONFIRMATIONS {
+                return apply(&client, &changes).await;
+            }
+            previous = changes;
+            sleep(INTERVAL).await;
+            self.register().await;
+        }
+        Ok(())
+    }
+
+    async fn hand_over(&self) -> Result<()> {
+        let client = self.client().await?;
+        let store = client.overview(within(REQUEST_TIMEOUT)).await.majority;
+        if store
+            .indispensable()
+            .all(|it| it.address != self.own.address)
+        {
+            return Ok(());
+        }
+        apply(
+            &client,
+            &self.seats(&client).await?.handover(&self.own.address),
+        )
+        .await
+    }
+
+    /// Returns no seats in a pause.
+    async fn seats(&self, client: &RaftClient) -> Result<Seats> {
+        let cluster = self.cluster.read(within(REQUEST_TIMEOUT)).await?;
+        if global_config(&cluster).pause {
+            return Ok(Seats::default());
+        }
+        let hosts = Host::all(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
+        Ok(client.seats(&hosts, &cluster).await)
+    }
+
+    /// Reads the certificates, from a disk that may hang.
+    async fn client(&self) -> Result<RaftClient> {
+        let config = self.config.clone();
+        Ok(spawn_blocking(move || RaftClient::new(&config)).await??)
+    }
+}
+
+async fn apply(client: &RaftClient, changes: &[VoteChange]) -> Result<()> {
+    for change in changes {
+        client
+            .change_vote(change, within(CHANGE_TIMEOUT))
+            .await
+            .map_err(anyhow::Error::msg)?;
+        match change {
+            VoteChange::Add(address) => tracing::info!("{address} has a vote in the store"),
+            VoteChange::Remove(address) => {
+                tracing::info!("{address} no longer has a vote in the store")
+            }
+            VoteChange::Complete(_) => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! The hosts of a cluster of `primacy init`, as the embedded store records them.
+//!
+//! A witness has no member key, and that of a lost member expires. These keys stay until `primacy forget`. They belong to the store, and
+//! so are outside the keys of any cluster.
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::{Change, Condition, Store, StoreError, Write};
+
+/// Followed by an address. Each host writes its own key.
+const PREFIX: &str = "/.primacy/hosts/";
+/// Follows the key of a host whose vote an operator has removed.
+const REMOVED: &str = "/removed";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Host {
+    /// The host's address in the store.
+    pub address: String,
+    /// `None` if the host has not registered: it runs a release before 0.5.0, or has a hand-written file.
+    pub name: Option<String>,
+    pub site: Option<String>,
+    pub is_witness: bool,
+    /// An operator has removed its vote. No agent gives it back unasked, except to keep the quorum.
+    pub was_removed: bool,
+}
+
+impl Host {
+    /// Returns the registered hosts. A cluster with hand-written files has none.
+    pub async fn all(store: &dyn Store, deadline: Instant) -> Result<Vec<Host>, StoreError> {
+        if store.kind() != "raft" {
+            return Ok(Vec::new());
+        }
+        let entries = store.read(PREFIX, deadline).await?.entries;
+        let hosts = entries.iter().filter_map(|entry| {
+            let value: Value = serde_json::from_slice(&entry.value).ok()?;
+            Some(Host {
+                address: entry.key.strip_prefix(PREFIX)?.into(),
+                name: Some(value["name"].as_str()?.into()),
+                site: value["site"].as_str().map(Into::into),
+                is_witness: value["witness"] == true,
+                was_removed: (entries.iter())
+                    .any(|it| it.key.strip_suffix(REMOVED) == Some(&entry.key)),
+            })
+        });
+        Ok(hosts.collect())
+    }
+
+    /// Writes this host's key, unless it is up to date.
+    pub async fn register(&self, store: &dyn Store, deadline: Instant) -> Result<(), StoreError> {
+        let key = format!("{PREFIX}{}", self.address);
+        let value =
+            json!({"name": self.name, "site": self.site, "witness": self.is_witness}).to_string();
+        let entries = store.read(&key, deadline).await?.entries;
+        if entries
+            .iter()
+            .any(|it| it.key == key && it.value == value.as_bytes())
+        {
+            return Ok(());
+        }
+        write(store, key, Change::put(value, None), deadline).await
+    }
+
+    /// Sets [`Host::was_removed`].
+    pub async fn set_removed(
+        store: &dyn Store,
+        address: &str,
+        was_removed: bool,
+        deadline: Instant,
+    ) -> Result<(), StoreError> {
+        let change = match was_removed {
+            true => Change::put("true", None),
+            false => Change::Delete,
+        };
+        write(
+            store,
+            format!("{PREFIX}{address}{REMOVED}"),
+            change,
+            deadline,
+        )
+        .await
+    }
+
+    pub async fn forget(
+        store: &dyn Store,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<(), StoreError> {
+        Host::set_removed(store, address, false, deadline).await?;
+        write(
+            store,
+            format!("{PREFIX}{address}"),
+            Change::Delete,
+            deadline,
+        )
+        .await
+    }
+
+    /// Returns the name, or else the address. `primacy forget` accepts both.
+    pub fn label(&self) -> &str {
+        self.name.as_ref().unwrap_or(&self.address)
+    }
+}
+
+async fn write(
+    store: &dyn Store,
+    key: String,
+    change: Change,
+    deadline: Instant,
+) -> Result<(), StoreError> {
+    store
+        .write(Write::new(key, change, Condition::Always), deadline)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,207 @@
+//! Chooses the voters of the embedded store in a cluster of `primacy init`. This module does no I/O.
+//!
+//! - Their number is odd: with two voters, the loss of either host would stop the primary.
+//! - They spread over the sites, so that the store survives the loss of one.
+//! - A sole vote is on the leader's host, so that the loss of a standby stops nothing.
+//! - No vote moves for another reason. A silent voter keeps its vote, because it may only be rebooting.
+
+#[cfg(test)]
+mod tests;
+
+use primacy_model::{Cluster, State};
+
+use crate::{Host, Majority, StoreMemberState};
+
+/// The number of voters, unless an operator has added more, or there are fewer hosts.
+const VOTES: usize = 3;
+
+/// A host that has a vote, or could get one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Seat {
+    pub host: Host,
+    /// `None` if the host is not a member of the store.
+    pub state: Option<StoreMemberState>,
+    pub responds: bool,
+    /// Its member holds the leader lock.
+    pub leads: bool,
+    /// It has a member whose PostgreSQL is neither stopping nor stopped.
+    pub serves: bool,
+    /// The host stops, or is being removed.
+    pub leaves: bool,
+}
+
+impl Seat {
+    fn is_catching_up(&self) -> bool {
+        self.state == Some(StoreMemberState::CatchingUp)
+    }
+}
+
+/// A change of the voters, with the host's address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VoteChange {
+    Add(String),
+    /// Completes an addition that may have been interrupted.
+    Complete(String),
+    Remove(String),
+}
+
+/// All hosts of a store at one time.
+#[derive(Clone, Debug, Default)]
+pub struct Seats(pub Vec<Seat>);
+
+impl Seats {
+    /// The caller decides which hosts without a vote respond.
+    pub fn new(
+        hosts: &[Host],
+        store: &Majority,
+        cluster: &Cluster,
+        responds: impl Fn(&Host) -> bool,
+    ) -> Self {
+        let unregistered = (store.members.iter())
+            .filter(|it| hosts.iter().all(|host| host.address != it.address))
+            .map(|it| Host {
+                address: it.address.clone(),
+                ..Host::default()
+            });
+        let seat = |mut host: Host| {
+            let voter = store.members.iter().find(|it| it.address == host.address);
+            let name = host.name.as_deref().filter(|_| !host.is_witness);
+            let member = name.and_then(|it| cluster.member(it));
+            host.site = host.site.or_else(|| voter?.site.clone());
+            Seat {
+                state: voter.map(|it| it.state),
+                responds: voter.map_or_else(
+                    || responds(&host),
+                    |it| it.state != StoreMemberState::Silent,
+                ),
+                leads: member.is_some_and(|it| cluster.is_led_by(&it.name)),
+                serves: member.is_some_and(|it| {
+                    !matches!(it.data.state, Some(State::Stopping | State::Stopped))
+                }),
+                leaves: false,
+                host,
+            }
+        };
+        Seats(
+            hosts
+                .iter()
+                .cloned()
+                .chain(unregistered)
+                .map(seat)
+                .collect(),
+        )
+    }
+
+    /// Returns the present members of the store.
+    pub fn voters(&self) -> impl Iterator<Item = &Seat> {
+        self.0.iter().filter(|it| it.state.is_some())
+    }
+
+    /// Returns the hosts that should vote. A majority of them responds. Among equal hosts, the first is chosen.
+    pub fn choose(&self) -> Vec<&Seat> {
+        let is_eligible = |it: &&Seat| !it.leaves && (it.responds || it.state.is_some());
+        let eligible = || self.0.iter().filter(is_eligible);
+        let responding = || eligible().filter(|it| it.responds);
+        let limit = (self.voters().count().max(VOTES))
+            .min(eligible().count())
+            .min(2 * responding().count());
+        if limit < VOTES {
+            let rank = |it: &&Seat| {
+                (
+                    it.is_catching_up(),
+                    !it.leads,
+                    it.host.is_witness,
+                    it.state.is_none(),
+                )
+            };
+            return Vec::from_iter(responding().min_by_key(rank));
+        }
+        let minority = (limit - 1) / 2;
+        let mut chosen: Vec<&Seat> = Vec::new();
+        for _ in 0..=2 * minority {
+            let admits_silent = chosen.iter().filter(|it| !it.responds).count() < minority;
+            let others =
+                eligible().filter(|it| !chosen.contains(it) && (it.responds || admits_silent));
+            let next = others.min_by_key(|seat| {
+                // An unknown site is no reason to take a vote, or to give one.
+                let votes_of_site = match (&seat.host.site, seat.state) {
+                    (None, Some(_)) => 0,
+                    (None, None) => usize::MAX,
+                    (site, _) => chosen.iter().filter(|it| it.host.site == *site).count(),
+                };
+                (
+                    votes_of_site,
+                    seat.state.is_none(),
+                    !seat.responds,
+                    seat.is_catching_up(),
+                    seat.host.was_removed,
+                    seat.state != Some(StoreMemberState::Leader),
+                    !seat.leads,
+                )
+            });
+            chosen.extend(next);
+        }
+        chosen
+    }
+
+    /// Returns the steps to the chosen voters, in an order that keeps the quorum: working voters are removed last.
+    pub fn changes(&self) -> Vec<VoteChange> {
+        let chosen = self.choose();
+        if chosen.is_empty() {
+            return Vec::new();
+        }
+        let removals = |works: bool| {
+            let surplus = self.voters().filter(|it| !chosen.contains(it));
+            surplus
+                .filter(move |it| works == (it.responds && !it.is_catching_up()))
+                .map(|it| VoteChange::Remove(it.host.address.clone()))
+        };
+        let additions = chosen.iter().filter_map(|it| match it.state {
+            None => Some(VoteChange::Add(it.host.address.clone())),
+            _ => it
+                .is_catching_up()
+                .then(|| VoteChange::Complete(it.host.address.clone())),
+        });
+        removals(false)
+            .chain(additions)
+            .chain(removals(true))
+            .collect()
+    }
+
+    /// Returns the changes that need no operator. They undo no `store members` command, and wait while a voter is silent.
+    pub fn unattended_changes(&self) -> Vec<VoteChange> {
+        let chosen = self.choose();
+        let is_allowed = self
+            .voters()
+            .all(|it| it.responds && it.host.name.is_some())
+            && chosen.len() >= self.voters().count()
+            && chosen
+                .iter()
+                .all(|it| it.state.is_some() || !it.host.was_removed);
+        if is_allowed {
+            self.changes()
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns the changes that let the store work without the host at `address`.
+    ///
+    /// There are none if no other member needs the store: after a stop of all hosts, any majority should be able to start it again.
+    /// There are none either if a voter has not registered, because it would not get its vote back.
+    pub fn handover(mut self, address: &str) -> Vec<VoteChange> {
+        for seat in &mut self.0 {
+            seat.leaves = seat.host.address == address;
+        }
+        let is_useful = self
+            .0
+            .iter()
+            .any(|it| it.serves && it.responds && !it.leaves)
+            && self.voters().all(|it| it.host.name.is_some());
+        if is_useful {
+            self.changes()
+        } else {
+            Vec::new()
+        }
+    }
+}
