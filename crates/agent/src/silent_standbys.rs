@@ -87,7 +87,9 @@ pub(crate) async fn watch(
             if let Some(time) = standby.last_chance {
                 let deadline = Instant::now() + time;
                 let url = standby.member.data.api_url.as_deref();
-                if responds(&peers, url, deadline).await {
+                if responds(&peers, url, deadline).await
+                    && !server.is_cut_off(&standby.connection).await
+                {
                     continue;
                 }
                 sleep_until(deadline).await;

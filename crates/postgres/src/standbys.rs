@@ -1,11 +1,44 @@
 //! The primary's connections to its standbys, for which commits may wait.
 
 use primacy_model::StandbyConnection;
+use procfs::process::{FDTarget, Process};
 use tokio::time::Instant;
 
 use crate::{Error, Server};
 
+/// Retransmissions in a row after which a connection counts as broken. They take at least 1.4 s.
+const MAX_RETRANSMISSIONS: u32 = 3;
+
+/// Returns whether the peer of one of the process's TCP connections has stopped acknowledging packets. Blocks.
+fn retransmits(pid: i32) -> Option<bool> {
+    let files = Process::new(pid).ok()?.fd().ok()?.flatten();
+    let sockets = Vec::from_iter(files.filter_map(|file| match file.target {
+        FDTarget::Socket(inode) => Some(inode.to_string()),
+        _ => None,
+    }));
+    // procfs omits the column of the retransmissions.
+    let is_broken = |line: &str| match Vec::from_iter(line.split_whitespace()).get(6..10) {
+        Some([count, _, _, inode]) => {
+            sockets.iter().any(|it| it == inode)
+                && u32::from_str_radix(count, 16).is_ok_and(|it| it >= MAX_RETRANSMISSIONS)
+        }
+        _ => false,
+    };
+    let tables = ["tcp", "tcp6"].map(|it| std::fs::read_to_string(format!("/proc/{pid}/net/{it}")));
+    Some(tables.iter().flatten().any(|it| it.lines().any(is_broken)))
+}
+
 impl Server {
+    /// Returns whether the packets of this connection are lost, as after the standby's host has given up the address.
+    /// A host with a slow disk still acknowledges them.
+    pub async fn is_cut_off(&self, connection: &StandbyConnection) -> bool {
+        let pid = connection.pid;
+        matches!(
+            tokio::task::spawn_blocking(move || retransmits(pid)).await,
+            Ok(Some(true))
+        )
+    }
+
     /// Returns the connections to all standbys that receive WAL as it is written.
     pub async fn standby_connections(
         &self,
