@@ -42,6 +42,23 @@ impl Facts<'_> {
                 text,
             ));
         }
+        let mut states = majority
+            .iter()
+            .flat_map(|it| &it.members)
+            .map(|it| it.state);
+        if states.contains(&StoreMemberState::CatchingUp) {
+            // The agents know the reason, such as a full disk. Of equal problems, the first is shown.
+            let reported = self
+                .members
+                .values()
+                .flatten()
+                .flat_map(|it| it.problems.iter().flatten());
+            found.extend(
+                reported
+                    .filter(|it| it.is(ProblemKind::StoreMemberSilent))
+                    .cloned(),
+            );
+        }
         found.extend(majority.iter().flat_map(Majority::problems));
         self.advise_on_votes(&mut found);
         let limit = self.global.retry_timeout;
