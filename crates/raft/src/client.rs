@@ -166,11 +166,12 @@ impl RaftClient {
     pub(crate) async fn can_vote(&self, address: &str, deadline: Instant) -> bool {
         let asked = self
             .outside
+            .routes
             .peers
             .ask(address, Lane::Calls, &Request::Probe, deadline);
         matches!(
             timeout_at(deadline, asked).await,
-            Ok(Ok(Reply::Standing(_)))
+            Ok(Ok(Reply::Standing(it))) if it.disk_failure.is_none()
         )
     }
 
