@@ -35,6 +35,17 @@ pub(super) const NOT_COPIED: [&str; 15] = [
 ];
 /// Senders and slots for the members and their copies, beyond those that are in use.
 const SPARE_SLOTS: i64 = 8;
+/// The senders that two further members need while the second one makes its copy.
+pub(super) const MEMBER_SENDERS: i64 = 3;
+/// A hot standby stops its replay when the primary gets a higher value of one of these settings than its own. The numbers are the
+/// lowest values that the agent accepts.
+pub(super) const STANDBY_LIMITS: [(&str, i64); 5] = [
+    ("max_connections", 25),
+    ("max_locks_per_transaction", 32),
+    ("max_prepared_transactions", 0),
+    ("max_wal_senders", 3),
+    ("max_worker_processes", 2),
+];
 
 /// A setting whose value changes.
 pub(super) struct Change {
@@ -108,6 +119,17 @@ pub(super) fn require_adoptable(survey: &Survey) -> Result<(), Failure> {
     if !["", "TLSv1.3"].contains(&survey.get("ssl_max_protocol_version")) {
         refuse!("the members need TLS 1.3. Reset ssl_max_protocol_version");
     }
+    let too_low = STANDBY_LIMITS
+        .iter()
+        .filter(|(name, minimum)| survey.get(name).parse().is_ok_and(|it: i64| it < *minimum))
+        .map(|(name, minimum)| format!("{name} to {minimum} or more"))
+        .join(", and ");
+    if !too_low.is_empty() && !survey.standbys.is_empty() {
+        refuse!(
+            "the cluster needs higher settings, which would stop the replay of these standbys: {}. Raise {too_low}: first on the standbys, then here, each with a restart",
+            survey.standbys.join(", ")
+        );
+    }
     Ok(())
 }
 
@@ -115,16 +137,15 @@ pub(super) fn require_adoptable(survey: &Survey) -> Result<(), Failure> {
 pub(super) fn cluster_parameters(survey: &Survey) -> BTreeMap<String, String> {
     let slots = SPARE_SLOTS + survey.slots.len() as i64;
     let mut parameters = BTreeMap::new();
-    for (name, minimum) in [
-        ("max_connections", 25),
-        ("max_locks_per_transaction", 32),
-        ("max_prepared_transactions", 0),
+    // A standby that only reads the archive is not visible.
+    let keeps_senders =
+        !survey.standbys.is_empty() || has_archive(survey) && free_senders(survey) > MEMBER_SENDERS;
+    let senders = (!keeps_senders).then_some(("max_wal_senders", slots.max(10)));
+    for (name, minimum) in STANDBY_LIMITS.into_iter().chain(senders).chain([
         ("max_replication_slots", slots.max(10)),
-        ("max_wal_senders", slots.max(10)),
-        ("max_worker_processes", 2),
         ("wal_keep_segments", 8),
         ("wal_keep_size", 128),
-    ] {
+    ]) {
         if let Ok(present) = survey.get(name).parse::<i64>() {
             parameters.insert(name.to_owned(), present.max(minimum).to_string());
         }
@@ -156,6 +177,10 @@ pub(super) fn cluster_parameters(survey: &Survey) -> BTreeMap<String, String> {
         }
     }
     parameters
+}
+
+pub(super) fn free_senders(survey: &Survey) -> i64 {
+    (survey.get("max_wal_senders").parse::<i64>().unwrap_or(0) - survey.senders).max(0)
 }
 
 pub(super) fn has_archive(survey: &Survey) -> bool {

@@ -245,6 +245,7 @@ impl Preparation {
         if plan::has_archive(survey) {
             lines.push("The archive continues. Every member will need the programs and the storage that it uses.".into());
         }
+        lines.extend(self.standby_lines());
         if !survey.slots.is_empty() {
             lines.push(format!("These slots stay, and `primacy check` says how to keep them through a failover: {}.", survey.slots.join(", ")));
         }
@@ -268,6 +269,32 @@ impl Preparation {
             }
         }
         lines.iter().map(|it| escape::line(it)).join("\n")
+    }
+
+    /// Describes the effect on standbys that are not members.
+    fn standby_lines(&self) -> Vec<String> {
+        let (standbys, mut lines) = (&self.survey.standbys, Vec::new());
+        if !standbys.is_empty() {
+            lines.push(format!(
+                "These standbys continue, but follow no failover until they join: {}.",
+                standbys.join(", ")
+            ));
+            let free = plan::free_senders(&self.survey);
+            if free < plan::MEMBER_SENDERS {
+                lines.push(format!(
+                    "Warning: max_wal_senders leaves {free} free, and two new members need {}. Raise it on these standbys first, then with `primacy edit-config -p`.",
+                    plan::MEMBER_SENDERS
+                ));
+            }
+        }
+        let names = plan::STANDBY_LIMITS.iter().map(|(name, _)| name);
+        let raised = names
+            .filter(|name| self.changes.iter().any(|it| it.name == **name))
+            .join(", ");
+        if !raised.is_empty() {
+            lines.push(format!("No standby was found. If one exists, raise {raised} there first, or its replay stops."));
+        }
+        lines
     }
 
     /// Creates the roles, and writes all files. The server notices none of them yet.

@@ -32,6 +32,11 @@ const QUERY: &str = "SELECT json_build_object(
         UNION SELECT reset_val FROM pg_settings WHERE name LIKE 'lc\\_%' AND reset_val <> ''),
     'roles', (SELECT json_object_agg(rolname, shobj_description(oid, 'pg_authid')) FROM pg_roles WHERE rolname LIKE 'primacy%' OR oid = 10),
     'has_md5_passwords', EXISTS (SELECT FROM pg_authid WHERE rolpassword LIKE 'md5%'),
+    'senders', (SELECT count(*) FROM (SELECT pid FROM pg_stat_replication UNION ALL SELECT 0 FROM pg_replication_slots WHERE NOT active) s),
+    'standbys', array(SELECT format('%s at %s', r.application_name, coalesce(host(r.client_addr), 'this host'))
+        FROM pg_stat_replication r JOIN pg_stat_activity a USING (pid)
+        WHERE a.datid IS NULL AND r.application_name NOT IN ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal')
+        UNION SELECT 'the user of slot ' || slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT active ORDER BY 1),
     'slots', array(SELECT slot_name FROM pg_replication_slots WHERE NOT temporary ORDER BY 1))";
 
 #[derive(Deserialize)]
@@ -49,6 +54,10 @@ pub(super) struct Survey {
     pub(super) roles: BTreeMap<String, Option<String>>,
     pub(super) has_md5_passwords: bool,
     pub(super) slots: Vec<String>,
+    /// The WAL senders that the present consumers need, also those that are offline.
+    pub(super) senders: i64,
+    /// The consumers that may be physical standbys.
+    pub(super) standbys: Vec<String>,
 }
 
 #[derive(Deserialize)]
