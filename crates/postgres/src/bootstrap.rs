@@ -27,6 +27,7 @@ const REWIND_FUNCTIONS: &[&str] = &[
 
 /// The privileges with which a router reads the verifiers, the access rules, and what backends wait for.
 const ROUTER_GRANTS: &[&str] = &[
+    "CONNECT ON DATABASE postgres",
     "pg_read_all_settings",
     "pg_read_all_stats",
     "SELECT (oid, rolname, rolpassword, rolvaliduntil) ON pg_catalog.pg_authid",
@@ -226,7 +227,7 @@ impl Server {
         {
             create_role(&connection, rewind, "", until.deadline).await?;
             connection
-                .query(&rewind_grants(name), until.deadline)
+                .query(&rewind_grants(name, &settings.database), until.deadline)
                 .await?;
         }
         drop(connection);
@@ -319,15 +320,28 @@ impl Server {
     }
 }
 
-/// Returns the statements that let a role be the source of `pg_rewind`.
-pub fn rewind_grants(role: &str) -> String {
+/// Returns the statements that let a role be the source of `pg_rewind`. They must run in `database`.
+pub fn rewind_grants(role: &str, database: &str) -> String {
     let grant = |it| {
         format!(
             "GRANT EXECUTE ON FUNCTION pg_catalog.{it} TO {};",
             identifier(role)
         )
     };
-    REWIND_FUNCTIONS.iter().map(grant).collect()
+    REWIND_FUNCTIONS
+        .iter()
+        .map(grant)
+        .chain([connect_grant(role, database)])
+        .collect()
+}
+
+/// Hardening guides revoke this privilege from `PUBLIC`.
+pub(crate) fn connect_grant(role: &str, database: &str) -> String {
+    format!(
+        "GRANT CONNECT ON DATABASE {} TO {};",
+        identifier(database),
+        identifier(role)
+    )
 }
 
 /// Returns the statements that give a role the privileges of a router.

@@ -338,6 +338,7 @@ impl Findings<'_> {
                     "Correct postgresql.authentication.{role} or pg_hba on every member, then run `primacy reload {}`",
                     status.scope
                 ),
+LoginFailure::Privilege => format!("Give the role that privilege on the primary, or correct postgresql.authentication.{role}"),
                 LoginFailure::Full => "End idle sessions, or raise max_connections".into(),
                 LoginFailure::System => "That server cannot use its files or its shared memory. Read its log, and restart it. With \
                                          systemd, check RemoveIPC in logind.conf"

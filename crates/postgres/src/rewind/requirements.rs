@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 
+use crate::bootstrap::connect_grant;
 use crate::command::Run;
 use crate::connection::{literal, user};
 use crate::version::parse_major;
@@ -40,7 +41,7 @@ impl Server {
             "SELECT current_setting('full_page_writes'), \
              current_setting('wal_log_hints') = 'on' OR current_setting('data_checksums') = 'on', rolcanlogin, \
              (SELECT string_agg(name, ', ') FROM unnest(ARRAY[{FUNCTIONS}]) AS name \
-             WHERE NOT has_function_privilege(role.oid, name, 'EXECUTE')) \
+             WHERE NOT has_function_privilege(role.oid, name, 'EXECUTE')), has_database_privilege(role.oid, current_database(), 'CONNECT') \
              FROM (SELECT) AS one LEFT JOIN pg_catalog.pg_roles AS role ON rolname = {}",
             literal(&role)
         );
@@ -63,6 +64,12 @@ impl Server {
         if let Some(functions) = value(3) {
             problems.push(format!(
                 "the role {role} may not execute {functions}: grant it"
+            ));
+        }
+        if value(4) == Some("f") {
+            let grant = connect_grant(&role, &settings.database);
+            problems.push(format!(
+                "the role {role} may not connect: run `{grant}` on the primary"
             ));
         }
         Ok(problems)

@@ -42,6 +42,8 @@ pub struct LoginError {
 pub enum LoginFailure {
     /// The password, `pg_hba.conf`, a certificate, or the role.
     Access,
+    /// The role is authenticated, and lacks a privilege such as `CONNECT`.
+    Privilege,
     /// All connections are in use.
     Full,
     /// The server cannot use its files or its shared memory.
@@ -59,6 +61,7 @@ impl LoginFailure {
             TOO_MANY_CONNECTIONS => LoginFailure::Full,
             "53000" => LoginFailure::System,
             "42501" if error.to_string().contains("could not") => LoginFailure::System,
+            "42501" => LoginFailure::Privilege,
             code if code.starts_with("58") || code.starts_with("XX") => LoginFailure::System,
             _ => LoginFailure::Access,
         }
@@ -315,7 +318,7 @@ mod tests {
             [
                 access,
                 access,
-                access,
+                LoginFailure::Privilege,
                 access,
                 LoginFailure::Full,
                 system,

@@ -168,7 +168,20 @@ impl Connector {
             config.password(password.expose());
         }
         tls.connect(&config).await.map_err(|error| match error {
-            SessionError::Driver(error) => error.into(),
+            SessionError::Driver(error) => {
+                // A file that the server cannot open has the same code.
+                let is_denied = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+                let mut failure = Failure::from(error);
+                if is_denied && failure.text.contains("postgres") {
+                    let role = postgres_protocol::escape::escape_identifier(
+                        config.get_user().unwrap_or_default(),
+                    );
+                    failure.text += &format!(
+                        ". Run `GRANT CONNECT ON DATABASE postgres TO {role}` on the primary"
+                    );
+                }
+                failure
+            }
             SessionError::Tls(error) => Failure::of(&chain(&error)),
         })
     }

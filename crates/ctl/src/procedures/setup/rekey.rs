@@ -148,7 +148,7 @@ async fn prepare_lasting_keys(
     let member = LocalMember::of(context)?;
     value(
         &member.session(leader).await?,
-        &primacy_postgres::rewind_grants("replicator"),
+        &primacy_postgres::rewind_grants("replicator", "postgres"),
     )
     .await?;
     let mapping = replication_mapping("replicator").into();

@@ -315,7 +315,9 @@ impl Preparation {
         });
         value(
             &self.session,
-            &(statements.join("") + &rewind_grants(replicator) + &router_grants(router)),
+            &(statements.join("")
+                + &rewind_grants(replicator, "postgres")
+                + &router_grants(router)),
         )
         .await?;
         {
