@@ -123,6 +123,10 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
         for (name, value) in own.filter(|(name, _)| has_root || !name.starts_with("ssl_")) {
             tree["postgresql"]["parameters"][name] = json!(value);
         }
+        if let Some(directory) = record.adopted.as_ref().and_then(|it| it.wal_dir.as_ref()) {
+            tree["postgresql"]["basebackup"] =
+                json!([{"checkpoint": "fast"}, {"waldir": directory}]);
+        }
         if let Some(directory) = &record.bin_dir {
             tree["postgresql"]["bin_dir"] = json!(directory);
         }

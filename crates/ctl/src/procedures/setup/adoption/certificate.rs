@@ -1,7 +1,7 @@
 //! The certificates of an adopted server: how the other hosts verify its own, and which of its clients' they accept.
 
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use primacy_net::{CertificateNames, ServerRoot};
 use primacy_postgres::read_lossy;
@@ -11,7 +11,7 @@ use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::LocalMember;
+use crate::host::{Account, LocalMember};
 use crate::procedures::setup::invitation::Inheritance;
 use crate::procedures::setup::layout::Layout;
 use crate::procedures::setup::record::Record;
@@ -19,7 +19,7 @@ use crate::procedures::setup::requirements;
 use crate::procedures::steps::Progress;
 
 /// The settings that name a server's certificate.
-pub(super) const FILES: [&str; 2] = ["ssl_cert_file", "ssl_key_file"];
+const FILES: [&str; 2] = ["ssl_cert_file", "ssl_key_file"];
 /// The roots of Debian, and of Red Hat.
 const SYSTEM_ROOTS: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -71,6 +71,44 @@ pub(super) fn inheritance(
     inherited.lacks_address = !(root.has_host && is_verifiable);
     inherited.server_root = root.pem;
     Ok(inherited)
+}
+
+/// The certificate or the key that a server keeps.
+pub(super) struct KeptFile {
+    pub(super) setting: &'static str,
+    pub(super) path: PathBuf,
+    /// Its present place, if that is in the data directory. A rewind or a new copy would replace it there with another member's.
+    pub(super) source: Option<PathBuf>,
+}
+
+impl KeptFile {
+    pub(super) fn all(layout: &Layout, survey: &Survey) -> Vec<Self> {
+        let kept = |(setting, name)| {
+            let present = survey.file(setting)?;
+            let outside = survey.outside_data(&present);
+            Some(KeptFile {
+                setting,
+                source: outside.is_none().then_some(present),
+                path: outside.unwrap_or_else(|| layout.etc.join(name)),
+            })
+        };
+        FILES
+            .into_iter()
+            .zip(["adopted.crt", "adopted.key"])
+            .filter_map(kept)
+            .collect()
+    }
+
+    pub(super) fn install(&self, owner: &Account) -> Result<(), Failure> {
+        let Some(source) = &self.source else {
+            return Ok(());
+        };
+        let content = {
+            let _owner = owner.assume()?;
+            std::fs::read(source).map_err(Failure::file("read", source))?
+        };
+        owner.write(&self.path, &content, 0o600)
+    }
 }
 
 /// Returns the names in the server's certificate that may move to other hosts.

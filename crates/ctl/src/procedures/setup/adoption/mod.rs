@@ -29,6 +29,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::host::{Account, LocalMember, value};
 use crate::procedures::steps::Progress;
+use crate::sql::connection::Connection;
 
 /// Settings that the agent changes while it runs, or that depend on the limits of the service.
 const VOLATILE: [&str; 4] = [
@@ -45,6 +46,8 @@ pub(super) struct Adopted {
     pub(super) listen: Vec<String>,
     /// They replace the usual ones in the host's file.
     pub(super) parameters: BTreeMap<String, String>,
+    /// The directory to which `pg_wal` links. A new copy of the data uses it again.
+    pub(super) wal_dir: Option<String>,
     /// Set until the adoption is complete.
     pub(super) before: Option<Before>,
 }
@@ -56,6 +59,9 @@ pub(super) struct Before {
     service: Service,
     /// The settings to remove from `postgresql.auto.conf`.
     altered: Vec<String>,
+    /// The same, but only when the server reads their values from `postgresql.base.conf`.
+    #[serde(default)]
+    moved: Vec<String>,
     /// The values that should not change.
     settings: BTreeMap<String, String>,
 }
@@ -133,18 +139,7 @@ async fn take_over(
     before.service.disable(&layout.account).await?;
     let session = connect().await?;
     let needs_restart = Some(Survey::of(&session).await?.started_at) == before.started_at;
-    for name in &before.altered {
-        // This statement must be alone.
-        let result = session
-            .first_column(&format!("ALTER SYSTEM RESET {name}"))
-            .await;
-        result.map_err(|it| {
-            Failure::refused(format!(
-                "cannot reset {name}: {}",
-                it.detail.unwrap_or(it.text)
-            ))
-        })?;
-    }
+    reset(&session, &before.altered).await?;
     if needs_restart {
         progress.step("Restarting PostgreSQL.");
         let cluster = member.read().await?;
@@ -154,9 +149,10 @@ async fn take_over(
         result.map_err(|error| {
             Failure::refused(format!("{error}. `journalctl -u primacy` has the log. Run the command again, or go back as adopt.md in the manual describes"))
         })?;
-    } else {
-        value(&session, "SELECT pg_reload_conf()").await?;
     }
+    let session = connect().await?;
+    reset(&session, &before.moved).await?;
+    value(&session, "SELECT pg_reload_conf()").await?;
     let after = Survey::of(&connect().await?).await?;
     for (name, former) in before
         .settings
@@ -168,6 +164,22 @@ async fn take_over(
             after.get(name)
         );
         progress.step(escape::line(&text));
+    }
+    Ok(())
+}
+
+async fn reset(session: &Connection, names: &[String]) -> Result<(), Failure> {
+    for name in names {
+        // This statement must be alone. The name of a setting contains no quote.
+        let result = session
+            .first_column(&format!("ALTER SYSTEM RESET \"{name}\""))
+            .await;
+        result.map_err(|it| {
+            Failure::refused(format!(
+                "cannot reset {name}: {}",
+                it.detail.unwrap_or(it.text)
+            ))
+        })?;
     }
     Ok(())
 }

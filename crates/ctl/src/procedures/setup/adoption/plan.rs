@@ -202,10 +202,12 @@ fn is_altered(line: &Line) -> bool {
         .is_some_and(|it| it.ends_with("postgresql.auto.conf"))
 }
 
-/// Returns the content of `postgresql.base.conf`. The settings of `ALTER SYSTEM` stay in their file.
+/// Returns the content of `postgresql.base.conf`. The settings of `ALTER SYSTEM` come last among the lines, and so prevail.
 pub(super) fn base_file(survey: &Survey, parameters: &BTreeMap<String, String>) -> String {
-    let lines = survey.lines.iter().filter(|it| !is_altered(it));
-    let of_files = lines.filter_map(|it| it.name.as_ref().zip(it.value.as_ref()));
+    let of_files = survey
+        .lines
+        .iter()
+        .filter_map(|it| it.name.as_ref().zip(it.value.as_ref()));
     let of_command = survey
         .settings
         .iter()
@@ -222,17 +224,27 @@ pub(super) fn base_file(survey: &Survey, parameters: &BTreeMap<String, String>) 
     })
 }
 
-/// Returns the settings of `ALTER SYSTEM` that would override the agent's, also on the members that copy this one.
-pub(super) fn altered(survey: &Survey, parameters: &BTreeMap<String, String>) -> Vec<String> {
+/// Returns the settings of `ALTER SYSTEM`: those that get another value, and those that move to the base file. Both would override
+/// the agent's, also on the members that copy this one.
+pub(super) fn altered(
+    survey: &Survey,
+    parameters: &BTreeMap<String, String>,
+) -> (Vec<String>, Vec<String>) {
     let names = survey
         .lines
         .iter()
         .filter(|it| is_altered(it))
         .filter_map(|it| it.name.clone());
+    let is_hidden = |name: &str| {
+        survey
+            .settings
+            .get(name)
+            .is_some_and(|it| it.source == "command line")
+    };
     names
-        .filter(|it| is_replaced(it, parameters))
+        .filter(|it| is_replaced(it, parameters) || survey.get("allow_alter_system") != "off")
         .unique()
-        .collect()
+        .partition(|it| is_replaced(it, parameters) || is_hidden(it))
 }
 
 pub(super) fn recovery_settings(survey: &Survey) -> Option<Value> {

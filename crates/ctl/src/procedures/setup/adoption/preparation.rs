@@ -10,6 +10,7 @@ use primacy_config::Map;
 use primacy_postgres::{read_lossy, rewind_grants, router_grants};
 use serde_json::json;
 
+use super::certificate::KeptFile;
 use super::plan::{self, Change, NOT_COPIED};
 use super::service::Service;
 use super::survey::{self, ROLE_COMMENT, Survey};
@@ -35,6 +36,7 @@ pub(super) struct Preparation {
     parameters: BTreeMap<String, String>,
     settings: Map,
     changes: Vec<Change>,
+    kept_files: Vec<KeptFile>,
 }
 
 impl Preparation {
@@ -89,7 +91,11 @@ impl Preparation {
         cluster.locales = survey.locales.clone();
         cluster.adoption = Some(certificate::inheritance(options, &survey, &address)?);
         let keeps_certificate = cluster.adoption.iter().any(|it| !it.server_root.is_empty());
-        let own_parameters = own_parameters(layout, &survey, keeps_certificate);
+        let kept_files = match keeps_certificate {
+            true => KeptFile::all(layout, &survey),
+            false => Vec::new(),
+        };
+        let own_parameters = own_parameters(layout, &survey, &kept_files);
         let listen = list(survey.get("listen_addresses"))
             .filter(|it| *it != address)
             .map(String::from)
@@ -123,6 +129,9 @@ impl Preparation {
         record.adopted = Some(Adopted {
             listen,
             parameters: own_parameters,
+            wal_dir: survey
+                .outside_data(&data_dir.join("pg_wal"))
+                .and_then(|it| Some(it.to_str()?.into())),
             before: None,
         });
 
@@ -145,10 +154,12 @@ impl Preparation {
             .iter()
             .filter(|(name, it)| is_kept(name) && it.source != "override");
         let needs_restart = !service.units.is_empty() || changes.iter().any(|it| it.needs_restart);
+        let (altered, moved) = plan::altered(&survey, &parameters);
         let before = Before {
             started_at: needs_restart.then(|| survey.started_at.clone()),
             service: service.clone(),
-            altered: plan::altered(&survey, &parameters),
+            altered,
+            moved,
             settings: kept
                 .map(|(name, it)| (name.clone(), it.value.clone()))
                 .collect(),
@@ -164,6 +175,7 @@ impl Preparation {
             parameters,
             settings,
             changes,
+            kept_files,
         })
     }
 
@@ -227,6 +239,14 @@ impl Preparation {
                 survey.get("ssl_cert_file"),
                 limit.unwrap_or_default()
             ));
+        }
+        let copied = self.kept_files.iter().filter(|it| it.source.is_some());
+        let copied = copied.map(|it| it.path.display()).join(" and ");
+        if !copied.is_empty() {
+            lines.push(format!("From now on, renew it in {copied}: a rewind would replace the files in the data directory."));
+        }
+        if let Some(directory) = record.adopted.as_ref().and_then(|it| it.wal_dir.as_ref()) {
+            lines.push(format!("The WAL of this member stays in {directory}. Other members keep theirs in the data directory, unless their postgresql.basebackup has a waldir."));
         }
         if survey.get("ssl_cert_file").contains("snakeoil")
             && cluster.adoption.iter().any(|it| !it.server_root.is_empty())
@@ -300,6 +320,9 @@ impl Preparation {
     /// Creates the roles, and writes all files. The server notices none of them yet.
     pub(super) async fn install(mut self, layout: &Layout) -> Result<Record, Failure> {
         layout.prepare(&mut self.record)?;
+        for file in &self.kept_files {
+            file.install(&layout.account)?;
+        }
         first_member::create_store(layout, &self.record)?;
         let [superuser, replicator, router] = DEDICATED_ROLES;
         let roles = [
@@ -365,7 +388,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 fn own_parameters(
     layout: &Layout,
     survey: &Survey,
-    keeps_certificate: bool,
+    kept_files: &[KeptFile],
 ) -> BTreeMap<String, String> {
     let (sockets, usual) = (survey.get("unix_socket_directories"), layout.sockets());
     // PostgreSQL does not start with two paths to one directory.
@@ -377,9 +400,9 @@ fn own_parameters(
     } else {
         sockets.into()
     };
-    let certificate = certificate::FILES.into_iter().filter(|_| keeps_certificate);
-    let certificate = certificate.map(|it| (it.into(), survey.get(it).into()));
-    certificate
+    kept_files
+        .iter()
+        .map(|it| (it.setting.into(), it.path.display().to_string()))
         // Debian's tools judge by this file. Without it, `pg_dropcluster` would delete the data of the running server.
         .chain(
             survey

@@ -93,6 +93,22 @@ impl Survey {
         Path::new(self.get("data_directory"))
     }
 
+    /// Returns a path to the same file that remains valid without the data directory, or `None` if the file is in that directory.
+    /// Links outside stay unresolved, because the renewal of a certificate may change them.
+    pub(super) fn outside_data(&self, path: &Path) -> Option<PathBuf> {
+        let data = self.data_dir().canonicalize().ok()?;
+        let directory = path.parent()?.canonicalize().ok()?;
+        if directory.starts_with(&data) {
+            // A circle of links does not exist as a file.
+            let target = path.read_link().ok().filter(|_| path.exists())?;
+            self.outside_data(&directory.join(target))
+        } else if path.starts_with(&data) || path.starts_with(self.data_dir()) {
+            Some(directory.join(path.file_name()?))
+        } else {
+            Some(path.into())
+        }
+    }
+
     /// Returns the file that a setting names.
     pub(super) fn file(&self, name: &str) -> Option<PathBuf> {
         Some(self.get(name))
