@@ -276,6 +276,17 @@ impl Routers {
             }
             Some(problem)
         };
+        let refusal = |Router { request, .. }: &Router| {
+            let remedy = request
+                .refused_login
+                .as_ref()
+                .filter(|_| request.problem.is_none())?;
+            let text = format!(
+                "{name} has refused a client of the router at {}: {remedy}",
+                request.address
+            );
+            Some(Problem::new(ProblemKind::RouterLoginRefused, name, text))
+        };
         let logged_in = survey.map_or(&[][..], |it| &it.router_hosts);
         let lost = self
             .0
@@ -284,6 +295,7 @@ impl Routers {
             .problem(&status.scope, name, logged_in, Instant::now());
         self.each(problem)
             .into_iter()
+            .chain(self.each(refusal))
             .flatten()
             .chain(lost)
             .collect()

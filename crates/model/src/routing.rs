@@ -43,6 +43,8 @@ pub struct RoutingRequest {
     pub sessions: SessionSummary,
     /// Why the router cannot use this member, if it cannot.
     pub problem: Option<String>,
+    /// The remedy, if this member has recently refused a client only because of the router's address.
+    pub refused_login: Option<String>,
     /// The round of the drain that still waits for sessions, and the age of their youngest transaction in milliseconds.
     pub holding: Option<(u64, u64)>,
     pub setup: RouterSetup,
@@ -68,6 +70,8 @@ pub struct RouterSetup {
     pub names_no_member: bool,
     /// The router's role as an SQL name, if it lacks `pg_read_all_stats`.
     pub role_without_statistics: Option<String>,
+    /// The lines of the primary's `pg_hba.conf` whose clients cannot pass the router, each with the remedy.
+    pub blocked_rules: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -172,6 +172,13 @@ impl Routes {
         Some(outage.map_or_else(|| why.to_owned(), |cause| format!("{why}: {cause}")))
     }
 
+    /// Describes the lines of the primary's `pg_hba.conf` whose clients cannot use this router.
+    pub(crate) fn blocked_rules(&self) -> Vec<String> {
+        let state = self.state.lock();
+        let primary = state.primary.as_ref().and_then(|it| state.servers.get(it));
+        primary.map_or_else(Vec::new, |it| it.admission.blocked_rules())
+    }
+
     pub(crate) async fn ready(&self) {
         let mut updates = self.updates.subscribe();
         while self.why_unready().is_some() {

@@ -15,7 +15,11 @@ use crate::routes::Port;
 
 pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
     let handler = move |request: Request<RequestBody>, _| {
-        std::future::ready(respond(&router, request.uri().path()))
+        std::future::ready(respond(
+            &router,
+            request.uri().path(),
+            request.uri().query(),
+        ))
     };
     primacy_net::serve(
         listener,
@@ -27,7 +31,7 @@ pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
     .await;
 }
 
-fn respond(router: &Router, path: &str) -> Response<Full<Bytes>> {
+fn respond(router: &Router, path: &str, query: Option<&str>) -> Response<Full<Bytes>> {
     let (status, body) = match path {
         "/health" if router.routes.is_stopping() => {
             (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned())
@@ -35,6 +39,17 @@ fn respond(router: &Router, path: &str) -> Response<Full<Bytes>> {
         "/health" => (StatusCode::OK, "running\n".to_owned()),
         "/readiness" => match router.routes.why_unready() {
             Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            None if query == Some("verbose") => {
+                let lines = router
+                    .routes
+                    .blocked_rules()
+                    .into_iter()
+                    .map(|it| it + "\n");
+                (
+                    StatusCode::OK,
+                    format!("ready\n{}", String::from_iter(lines)),
+                )
+            }
             None => (StatusCode::OK, "ready\n".to_owned()),
         },
         "/metrics" => (StatusCode::OK, metrics(router)),

@@ -54,5 +54,8 @@ pub(crate) fn router_advice(RouterStatus { setup, .. }: &RouterStatus) -> String
             "  It cannot see whether a commit waits for a standby. Run: GRANT pg_read_all_stats TO {role};\n"
         );
     }
+    for rule in &setup.blocked_rules {
+        lines += &format!("  {}\n", escape::line(rule));
+    }
     lines
 }

@@ -236,6 +236,8 @@ kinds! {
 
     RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
+    RouterLoginRefused "router.login-refused" Warning: "`pg_hba.conf` admits a client, and PostgreSQL has refused its login through a router because of the router's address. It is reported for five minutes, or until the rules change."
+        => "Add the line in the text to `postgresql.pg_hba`, before any line that rejects the router.";
     RouterNoWrites "router.no-writes" Critical: "A member is the primary, but the clients of a router cannot write: the router cannot open a connection to it, or their transactions fail."
         => "The text contains the router's error. Check the firewall between the two hosts, `pg_hba`, and `max_connections`.";
     RouterLost "router.lost" Critical:

@@ -9,15 +9,16 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row, Statement};
 
 use super::Failure;
-use super::hba::{self, Rule};
+use super::hba::{self, Applicant, Rule};
 use super::origin::Origin;
+use super::passage::Passage;
 use super::refusal::Refusal;
 use super::secret::Verifier;
 use crate::routes::Server;
@@ -25,6 +26,11 @@ use crate::routes::Server;
 /// Maximum time between a write of `pg_hba.conf` and its reload for which logins wait. Agents reload at once, and the file's time is
 /// rounded down by up to a second.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time before a refused login is reported. libpq tries again at once with the other kind of encryption, which may succeed.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for which a refused login is reported. Applications repeat theirs sooner, and a single mistake should not warn for long.
+const REFUSAL_MAX_AGE: Duration = Duration::from_secs(300);
 
 /// Names are bytes, because PostgreSQL compares those of the startup packet without conversion. `pg_has_role` is no substitute for the
 /// recursion: unlike `pg_hba.conf`, it counts a superuser as a member of every role.
@@ -84,8 +90,19 @@ struct State {
     problem: Option<String>,
     /// Why the server would refuse each client of this router under the accepted rules.
     exclusion: Option<String>,
+    blocked_rules: Vec<String>,
+    refused: Option<RefusedLogin>,
     /// [`ROLE`], prepared on this control connection.
     statement: Option<(Weak<Client>, Statement)>,
+}
+
+/// The last login that the server has refused because of the router's address.
+struct RefusedLogin {
+    user: Vec<u8>,
+    database: Option<Vec<u8>>,
+    remedy: String,
+    first_at: Instant,
+    last_at: Instant,
 }
 
 #[derive(Clone)]
@@ -138,6 +155,42 @@ impl Admission {
     pub(crate) fn admits(&self) -> bool {
         let state = self.state.lock();
         state.accepted.is_some() && state.exclusion.is_none()
+    }
+
+    pub(crate) fn blocked_rules(&self) -> Vec<String> {
+        self.state.lock().blocked_rules.clone()
+    }
+
+    /// Returns the remedy if the server has recently refused a client because of the router's address.
+    pub(crate) fn refused_login(&self) -> Option<String> {
+        let state = self.state.lock();
+        let refused = state.refused.as_ref()?;
+        (refused.first_at.elapsed() >= REFUSAL_DELAY && refused.last_at.elapsed() < REFUSAL_MAX_AGE)
+            .then(|| refused.remedy.clone())
+    }
+
+    /// Records that the server has refused a client that the router has admitted.
+    pub(super) fn note_refusal(&self, server: &Server, client: &Applicant<'_>, refusal: &Refusal) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if let Some(rules) = state.accepted.as_ref().and_then(|it| it.rules.last())
+            && let Some(remedy) =
+                passage(server, &state).and_then(|it| it.explain(rules, client, &refusal.message))
+        {
+            state.refused = Some(RefusedLogin {
+                user: client.user.into(),
+                database: client.database.map(Vec::from),
+                remedy,
+                first_at: state.refused.as_ref().map_or(now, |it| it.first_at),
+                last_at: now,
+            });
+        }
+    }
+
+    pub(super) fn note_login(&self, client: &Applicant<'_>) {
+        let mut state = self.state.lock();
+        state
+            .refused
+            .take_if(|it| it.user == client.user && it.database.as_deref() == client.database);
     }
 
     /// Returns the setting `ssl`, once it has been read.
@@ -280,6 +333,14 @@ impl Admission {
         let mut state = self.state.lock();
         state.problem = result.as_ref().err().map(Failure::to_string);
         if let Ok(accepted) = &result {
+            if state
+                .accepted
+                .as_ref()
+                .is_none_or(|it| it.rules != accepted.rules)
+                && let Some((passage, rules)) = passage(server, &state).zip(accepted.rules.last())
+            {
+                (state.blocked_rules, state.refused) = (passage.blocked_rules(rules), None);
+            }
             state.accepted = Some(accepted.clone());
             state.exclusion = exclusion(server, accepted);
         }
@@ -363,6 +424,15 @@ impl Admission {
     }
 }
 
+fn passage<'a>(server: &'a Server, state: &State) -> Option<Passage<'a>> {
+    Some(Passage {
+        address: server.local_address()?.to_canonical(),
+        own_role: server.own_role.as_deref(),
+        has_tls: state.has_tls?,
+        requires_tls: server.connector.requires_tls(),
+    })
+}
+
 /// Tests the address from which the server sees the router. With two networks, two address families, or NAT, it is not the clients' one.
 fn exclusion(server: &Server, accepted: &Accepted) -> Option<String> {
     let address = server.local_address()?.to_canonical();
@@ -371,8 +441,9 @@ fn exclusion(server: &Server, accepted: &Accepted) -> Option<String> {
     (!accepted.rules.iter().any(admits)).then(|| {
         format!(
             "pg_hba.conf of {} admits no client's password from {address}, the address from which the router connects. \
-             Add a line such as `hostssl all all {} scram-sha-256` to postgresql.pg_hba",
+             Add a line such as `{} all all {} scram-sha-256` to postgresql.pg_hba",
             server.name,
+if server.connector.requires_tls() { "hostssl" } else { "host" },
             ipnet::IpNet::from(address)
         )
     })

@@ -110,13 +110,11 @@ pub(super) fn may_admit_clients(rules: &[Rule], address: IpAddr, own_role: Optio
     [true, false].into_iter().any(|is_encrypted| {
         let decide = |rule: &Rule| {
             let applies = rule.has_kind(is_encrypted).min(rule.has_address(address));
-            let takes_password = rule.strictness().is_some()
-                || matches!(rule.method.as_str(), "ldap" | "pam") && !rule.needs_certificate;
             let is_for_clients = rule.databases.iter().any(|it| it != b"replication")
                 && rule.users.iter().any(|it| Some(&it[..]) != own_role);
             match applies {
                 Match::No => None,
-                _ if takes_password => is_for_clients.then_some(true),
+                _ if rule.takes_password() => is_for_clients.then_some(true),
                 Match::Yes if has_all(&rule.databases) && has_all(&rule.users) => Some(false),
                 _ => None,
             }
@@ -126,6 +124,15 @@ pub(super) fn may_admit_clients(rules: &[Rule], address: IpAddr, own_role: Optio
 }
 
 impl Rule {
+    pub(super) fn takes_password(&self) -> bool {
+        self.strictness().is_some() || self.is_delegated()
+    }
+
+    /// Returns whether another service checks the password.
+    pub(super) fn is_delegated(&self) -> bool {
+        matches!(self.method.as_str(), "ldap" | "pam") && !self.needs_certificate
+    }
+
     /// Ranks the methods so that a client that passes one would also pass the lower ones. Other methods cannot be compared.
     fn strictness(&self) -> Option<usize> {
         let mut methods = ["trust", "password", "md5", "scram-sha-256"].into_iter();

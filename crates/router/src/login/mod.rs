@@ -11,6 +11,7 @@ mod fuzz;
 mod hba;
 mod opening;
 mod origin;
+mod passage;
 mod refusal;
 mod scram;
 mod secret;
@@ -365,9 +366,16 @@ impl Identity {
                 Vec::new()
             }
         };
-        match backend::log_in(logins, self, target, is_delegated, &options).await {
+        let outcome = backend::log_in(logins, self, target, is_delegated, &options).await;
+        if let Err(Failure::Refused(refusal)) = &outcome {
+            server
+                .admission
+                .note_refusal(server, &self.applicant(role), refusal);
+        }
+        match outcome {
             Ok(Outcome::Ready(backend)) => {
                 server.trials.note_login();
+                server.admission.note_login(&self.applicant(role));
                 Ok(backend)
             }
             Ok(Outcome::NeedsPassword { is_cleartext: true }) => {
@@ -384,6 +392,16 @@ impl Identity {
         }
     }
 
+    fn applicant<'a>(&'a self, role: &'a Role) -> Applicant<'a> {
+        Applicant {
+            address: self.address.ip(),
+            is_encrypted: self.is_encrypted,
+            user: &self.user,
+            database: (self.replication != Replication::Physical).then_some(&self.database),
+            roles: &role.roles,
+        }
+    }
+
     /// Applies `pg_hba.conf`. Returns whether the server must still check the password, and the role's verifier.
     async fn check(
         &self,
@@ -392,13 +410,7 @@ impl Identity {
         role: &Role,
         rules: &[Rule],
     ) -> Result<(bool, Verifier), Failure> {
-        let mut applicant = Applicant {
-            address: self.address.ip(),
-            is_encrypted: self.is_encrypted,
-            user: &self.user,
-            database: (self.replication != Replication::Physical).then_some(&self.database),
-            roles: &role.roles,
-        };
+        let mut applicant = self.applicant(role);
         // A direct connection from the router's host would have the router's address. A usable line for the loopback still comes first,
         // because a local proxy may forward other hosts.
         if self.is_local && hba::ignores(rules, &applicant) {

@@ -192,6 +192,11 @@ impl Agents {
 
     fn request(&self) -> RoutingRequest {
         let outage = self.router.routes.outage.lock().clone();
+        let mut setup = self
+            .router
+            .routes
+            .read(|state| state.directory.setup.clone());
+        setup.blocked_rules = self.router.routes.blocked_rules();
         RoutingRequest {
             v: VERSION,
             lacks_primary: outage.lacks_primary,
@@ -201,10 +206,7 @@ impl Agents {
             router: self.id.clone(),
             address: self.router.routes.address().to_string(),
             sessions: self.router.sessions.summary(),
-            setup: self
-                .router
-                .routes
-                .read(|state| state.directory.setup.clone()),
+            setup,
             ..RoutingRequest::default()
         }
     }
@@ -264,6 +266,7 @@ impl Agents {
                 .and_then(|last| last.listing)
                 .map(|number| (number, sessions.list())),
             tried: Some(tried),
+            refused_login: server.as_ref().and_then(|it| it.admission.refused_login()),
             problem: error.or_else(|| {
                 let server = server?;
                 (server.admission.problem()).or_else(|| server.trials.problem())

@@ -138,6 +138,10 @@ impl Connector {
         *self.0.write() = (role, tls);
     }
 
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.0.read().1.is_required()
+    }
+
     /// Returns whether the server accepts a login, or refuses it for a reason that only a running server has.
     pub(crate) async fn is_running(&self, host: &str, port: u16) -> bool {
         let attempt = async {

@@ -226,14 +226,14 @@ async fn wait_for_router(
     let (client, url) = (
         HttpClient::new(ClientOptions::default()),
         format!(
-            "http://{}/readiness",
+            "http://{}/readiness?verbose",
             endpoint(address, cluster.api_port.saturating_add(1))
         ),
     );
-    progress
+    let body = progress
         .wait(Some(AGENT_TIMEOUT), async || {
             let why = match client.get(&url, Instant::now() + STATUS_TIMEOUT).await {
-                Ok(answer) if answer.status.is_success() => return Ok(Probe::Ready(())),
+                Ok(answer) if answer.status.is_success() => return Ok(Probe::Ready(answer.body)),
                 Ok(answer) => String::from_utf8_lossy(&answer.body).trim().to_owned(),
                 Err(error) => error.to_string(),
             };
@@ -242,8 +242,13 @@ async fn wait_for_router(
             )))
         })
         .await?;
+    let body = String::from_utf8_lossy(&body);
+    let state = match body.trim_end().split_once('\n') {
+        Some((_, blocked)) => format!("The router runs, but not for all clients.\n{blocked}\n"),
+        None => "The router is ready. ".into(),
+    };
     Ok(format!(
-        "The router is ready. Applications connect with:\n\n    host={} port={} sslmode=verify-full sslrootcert={}\n",
+        "{state}Applications connect with:\n\n    host={} port={} sslmode=verify-full sslrootcert={}\n",
         client_names.first().unwrap_or(address),
         cluster.router_port,
         layout.tls.join("all.pem").display()
