@@ -50,7 +50,9 @@ pub use member::{
 pub use name::{MemberName, SystemIdentifier, Timeline};
 pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
-pub use profile::{AccessRule, PeerContact, Profile, ProfileSetting, StoreView};
+pub use profile::{
+    AccessRule, ArchivedFile, PeerContact, Profile, ProfileSetting, StoreView, SubscriptionTrial,
+};
 pub use role::{Role, State};
 pub use salvage::{LostCommits, Promotion, SalvageLimits, Saved};
 pub use secret::Secret;

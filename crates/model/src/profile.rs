@@ -29,6 +29,8 @@ pub struct Profile {
     pub unlogged: Vec<String>,
     /// The microseconds in which each standby has recently confirmed WAL, by `application_name`. An idle server has none.
     pub flush_lags: BTreeMap<String, u64>,
+    /// The enabled subscriptions whose publisher was tried: `orders of database shop`.
+    pub subscriptions: BTreeMap<String, SubscriptionTrial>,
     /// The parts that are missing from this profile, each with the reason.
     pub untested: Vec<String>,
 }
@@ -50,6 +52,25 @@ pub struct ProfileSetting {
     /// The value comes from `ALTER SYSTEM`.
     pub is_altered: bool,
     pub pending_restart: bool,
+}
+
+/// The result of a login to a subscription's publisher.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SubscriptionTrial {
+    pub error: Option<String>,
+    /// The server is a primary, and receives nothing for this subscription.
+    pub is_stopped: bool,
+}
+
+/// What a member finds at the path to which its `archive_command` would copy a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ArchivedFile {
+    Present,
+    Absent,
+    /// The command does not create the directory either.
+    NoDirectory,
 }
 
 /// A rule of `pg_hba.conf`.

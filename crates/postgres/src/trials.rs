@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use primacy_model::ArchivedFile;
 use rustix::fs::{Access, access};
 use tokio::time::Instant;
 
@@ -95,6 +96,45 @@ impl Server {
         Ok(Some(fetched.is_some_and(|it| !it.is_empty())))
     }
 
+    /// Looks for a file at the path to which `archive_command` would copy it. Returns `None` if the command shows no such path.
+    pub async fn find_archived(&self, file: &str, deadline: Instant) -> Option<ArchivedFile> {
+        // With `always`, each member may have a complete archive of its own.
+        let sql = "SELECT current_setting('archive_command') WHERE current_setting('archive_mode') = 'on'";
+        let rows = self.query(sql, deadline).await.ok()?;
+        let command = rows.first()?.get(0)?;
+        // A process does it, because a network file system that hangs would block one of the agent's threads.
+        let test = Run::new("sh")
+            .args([
+                "-c",
+                r#"[ -e "$1" ] && exit 0; [ -d "${1%/*}" ] && exit 3; exit 4"#,
+                "sh",
+            ])
+            .arg(
+                self.settings()
+                    .data_dir
+                    .join(archive_path(command)?.replace("%f", file)),
+            )
+            .quiet();
+        match test
+            .output(&OperationLimit::deadline(deadline))
+            .await
+            .ok()?
+            .status
+            .code()?
+        {
+            0 => Some(ArchivedFile::Present),
+            4 if ["cp ", "test ", "gzip "]
+                .iter()
+                .any(|it| command.starts_with(it))
+                && !command.contains("mkdir") =>
+            {
+                Some(ArchivedFile::NoDirectory)
+            }
+            3 | 4 => Some(ArchivedFile::Absent),
+            _ => None,
+        }
+    }
+
     /// Runs one of PostgreSQL's programs, and returns why that fails.
     pub async fn program_error(&self, name: &str, deadline: Instant) -> Option<String> {
         let run = Run::new(self.settings().binary(name))
@@ -146,6 +186,15 @@ impl Server {
     }
 }
 
+/// Returns the last path with `%f` in a command, unless the shell computes it, or it is on another host.
+fn archive_path(command: &str) -> Option<String> {
+    let words = shell_words::split(command).ok()?;
+    let word = words.iter().rfind(|it| it.contains("/%f"))?;
+    let path = word.rsplit(['>', '=']).next()?.trim_end_matches([';', ')']);
+    // The source of the copy can be written in this way too.
+    (!word.contains(['$', '`', ':', '~']) && !path.ends_with("pg_wal/%f")).then(|| path.into())
+}
+
 /// Returns the first file that this user may not read. A copy follows no links there.
 fn unreadable(directory: &Path, depth: usize) -> Option<PathBuf> {
     std::fs::read_dir(directory)
@@ -165,4 +214,28 @@ fn unreadable(directory: &Path, depth: usize) -> Option<PathBuf> {
                 _ => None,
             }
         })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_plain_path_of_archive_command_is_tested() {
+        for (command, expected) in [
+            (
+                "test ! -f /a/%f && cp %p /a/%f.new && mv /a/%f.new /a/%f",
+                Some("/a/%f"),
+            ),
+            ("gzip <%p >'../a b/%f.gz'; sync", Some("../a b/%f.gz")),
+            ("rsync %p backup:/a/%f", None),
+            ("cp %p /a/$(hostname)/%f", None),
+            ("wal-g wal-push /data/pg_wal/%f", None),
+            ("pgbackrest archive-push %p", None),
+        ] {
+            assert_eq!(
+                super::archive_path(command).as_deref(),
+                expected,
+                "{command}"
+            );
+        }
+    }
 }

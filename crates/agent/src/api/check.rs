@@ -59,12 +59,15 @@ impl Api {
                     "fetch must be the name of a WAL segment or a history file",
                 )
             })?;
-            let fetched = server.can_fetch(file, Instant::now() + FETCH_TIMEOUT).await;
+            let (fetched, stored) = tokio::join!(
+                server.can_fetch(file, Instant::now() + FETCH_TIMEOUT),
+                server.find_archived(file, Instant::now() + STEP_TIMEOUT)
+            );
             let fetched =
                 fetched.map_err(|_| Answer::text(503, "the tests did not end in time"))?;
             return Ok(Answer::json(
                 200,
-                json!({"problems": [], "fetched": fetched}),
+                json!({"problems": [], "fetched": fetched, "stored": stored}),
             ));
         }
         let is_set = |key| body.get(key) == Some(&Value::Bool(true));

@@ -11,6 +11,7 @@ mod report;
 mod routers;
 mod sites;
 mod store;
+mod surroundings;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -27,8 +28,8 @@ use primacy_dcs::Majority;
 use primacy_ha::{Forecast, PeerReport, Peers, Rule, SilenceTimeout};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
-    Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile, Severity,
-    shared_addresses,
+    ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile,
+    Severity, shared_addresses,
 };
 use serde_json::Value;
 
@@ -85,6 +86,8 @@ pub(crate) struct MemberFacts {
     pub archived: Option<String>,
     /// Whether its `restore_command` has delivered that file of the leader. `None` if it has not tried.
     pub(crate) has_fetched: Option<bool>,
+    /// That file at the path in its `archive_command`.
+    pub(crate) stored: Option<ArchivedFile>,
     pub store: Option<primacy_model::StoreView>,
 }
 
@@ -154,6 +157,8 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     problems.extend(facts.differences(&problems));
     problems.extend(facts.different_versions());
     problems.extend(facts.unreadable_archives());
+    problems.extend(facts.unshared_archives(ArchivedFile::NoDirectory));
+    problems.extend(facts.subscription_problems());
     problems.extend(facts.untested_failover());
     problems.extend(leftovers(facts.scope, cluster, facts.now));
     if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
@@ -186,6 +191,8 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
                     true => facts.indispensable_voters(),
                     false => facts.indispensable_standby(),
                 })
+                // Another program may collect the files from each host.
+                .chain(facts.unshared_archives(ArchivedFile::Absent))
                 .collect(),
         ),
         is_switchover,

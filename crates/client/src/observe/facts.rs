@@ -193,10 +193,9 @@ async fn fetch_archived(
         if let (Some(member), Ok(facts)) = (cluster.member(name), facts) {
             requests.push(async move {
                 let response = request_tests(remote, member, body, REQUEST_TIMEOUT).await;
-                facts.has_fetched = response
-                    .ok()
-                    .flatten()
-                    .and_then(|it| it["fetched"].as_bool());
+                let response = response.ok().flatten().unwrap_or_default();
+                facts.has_fetched = response["fetched"].as_bool();
+                facts.stored = Deserialize::deserialize(&response["stored"]).ok();
             });
         }
     }
@@ -296,6 +295,7 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
     Ok(MemberFacts {
         archived: tests["archived"].as_str().map(str::to_owned),
         has_fetched: None,
+        stored: None,
         store: Deserialize::deserialize(&tests["store"]).ok(),
         advice: Problem::list_from_json(&tests["advice"]),
         last_backup: Deserialize::deserialize(&tests["last_backup"]).ok(),

@@ -180,6 +180,8 @@ kinds! {
         => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
     SlotUnknown "slot.unknown" Warning: "A slot on the leader belongs to no member and is not in `slots` or `ignore_slots`, or a slot existed before its server joined the cluster. A failover loses it."
         => "Add it to `slots` or `ignore_slots`, or drop it.";
+    SubscriptionCannotConnect "subscription.cannot-connect" Warning: "The leader can log in to the publisher of a subscription, and a member that may take over cannot. Or the subscription has stopped, and the leader cannot. Only `primacy check` finds it."
+        => "Admit all members in the publisher's `pg_hba.conf` and firewall, and give each the password file or certificate that the connection needs.";
 
     ArchiveUnset "archive.unset" Warning: "`archive_mode` is on without a command or library, so WAL accumulates."
         => "Set `archive_command`.";
@@ -189,6 +191,8 @@ kinds! {
         => "Repair the archive or the command. The agent tries it every five seconds, and adds it again when it works.";
     ArchiveUnreadable "archive.unreadable" Warning: "`restore_command` returns the last archived file on the leader, but not on a member that may take over. That member probably could not archive either. Only `primacy check` finds it."
         => "Compare the member's mounts, keys, and configuration of the archive with the leader's.";
+    ArchiveNotShared "archive.not-shared" Warning: "`archive_command` copies WAL to a directory in which a member that may take over does not find the leader's last file. Only `primacy check` finds it. It changes the exit status only if that member lacks the directory."
+        => "Mount the same storage on all members, or use `primacy backup enable`. If another program collects the files from each host, acknowledge the problem.";
     ArchiveGap "archive.gap" Critical: "WAL of a former primary is in no archive, so earlier backups cannot be restored to a later time. It is reported for a day, or until `restore_command` returns the WAL, a backup of `backup.daily` ends, or the agent restarts."
         => "Take a new base backup. If the former primary returns, its agent archives the files that it has.";
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."

@@ -6,6 +6,7 @@ mod databases;
 mod defaults;
 mod files;
 mod settings;
+mod subscriptions;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -157,6 +158,10 @@ impl Server {
             ..Profile::default()
         };
         let mut libraries = defaults::add(&session, &mut profile, deadline).await;
+        if with_databases {
+            self.add_subscriptions(&session, &mut profile, deadline)
+                .await;
+        }
         drop(session);
         if with_databases {
             libraries.extend(self.add_databases(&catalog, &mut profile, deadline).await);
