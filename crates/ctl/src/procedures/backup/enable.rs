@@ -38,14 +38,6 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
             member.config.scope
         );
     }
-    let present = value(&session, "SELECT concat(current_setting('archive_library', true), current_setting('archive_command'))").await?;
-    if !repository.is_archive
-        && !["", "true", NO_ARCHIVE, "/usr/bin/true"].contains(&present.as_str())
-    {
-        refuse!(
-            "the cluster already has another archive. To give it up, run `primacy edit-config -p archive_command={NO_ARCHIVE}`"
-        );
-    }
     if repository.has_option("repo-host").await? {
         refuse!(
             "with repo1-host, pgBackRest takes backups only on that host. Schedule them there, or use a shared directory or an object store"
@@ -65,6 +57,16 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
         "Every member finds the stanza {}.",
         repository.stanza
     ));
+
+    // This refusal comes last, so that nobody gives up an archive for one that does not work.
+    let present = value(&session, "SELECT concat(current_setting('archive_library', true), current_setting('archive_command'))").await?;
+    if !repository.is_archive
+        && !["", "true", NO_ARCHIVE, "/usr/bin/true"].contains(&present.as_str())
+    {
+        refuse!(
+            "the repository works, but the cluster already has another archive. To give it up, run `primacy edit-config -p archive_command={NO_ARCHIVE}`, and at once this command again"
+        );
+    }
 
     let mut patch = json!({"backup": {"daily": time}});
     if !repository.is_archive {
