@@ -1,19 +1,52 @@
 //! `check` and `switchover --dry-run`. They change nothing.
 
+use jiff::Timestamp;
 use primacy_client::Error;
 use primacy_client::check::{Failover, Report, judge};
 use primacy_client::observe::facts::{
-    Depth, collect, failover_report_of, incident, read_with_members,
+    Depth, RESPONSE_TIMEOUT, collect, failover_report_of, incident, read_with_members,
 };
-use primacy_model::MemberName;
+use primacy_model::{MemberName, Problem, ProblemKind};
+use primacy_net::CertificateSource;
+use tokio::time::Instant;
 
 use crate::context::Context;
 use crate::error::refuse;
 use crate::{Failure, haproxy};
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
-    let report = failover_report(context).await.map_err(untested)?;
+    let result = failover_report(context).await;
+    let report = match (result, expired_keys(context).await) {
+        (Err(error), Some(cause)) => {
+            return Err(Failure::Untested(format!("{cause}. The error: {error}")));
+        }
+        (Ok(mut report), Some(cause)) => {
+            let scope = context.configured_scope().unwrap_or_default();
+            report
+                .advice
+                .push(Problem::new(ProblemKind::Expired, scope, cause));
+            report
+        }
+        (result, None) => result.map_err(untested)?,
+    };
     print(context, &report)
+}
+
+/// Returns the remedy if this host's certificate from `init` has expired. The agents report that too, but they refuse this command then.
+async fn expired_keys(context: &Context) -> Option<String> {
+    let section = context
+        .section("ctl")
+        .filter(|_| context.has_own_authorities())?;
+    let (file, authority) = (section["certfile"].as_str()?, section["cacert"].as_str()?);
+    let chain = CertificateSource::File(file.into())
+        .validities(&[authority.into()], Instant::now() + RESPONSE_TIMEOUT)
+        .await
+        .ok()?;
+    let end = chain.iter().map(|it| it.end).min()?;
+    (end < Timestamp::now()).then(|| format!(
+        "the certificate {file} expired on {}. Use `primacy rekey`, as in \"After the keys have expired\" in runbook.md",
+        end.strftime("%F %T UTC")
+    ))
 }
 
 /// `switchover --dry-run`.
