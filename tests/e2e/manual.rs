@@ -49,6 +49,11 @@ async fn second_life_with_keepalived_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn adoption_of_a_grown_server_as_root() -> Result<()> {
+    follow(&["tests/manual/grown-server.md"], false).await
+}
+
+#[tokio::test]
 async fn adoptions_with_pgbackrest_and_upgrade_as_root() -> Result<()> {
     follow(&["tests/manual/adoptions.md"], false).await
 }
