@@ -57,9 +57,7 @@ pub(super) struct Change {
 
 pub(super) fn require_adoptable(survey: &Survey) -> Result<(), Failure> {
     if survey.is_standby {
-        refuse!(
-            "this server is a standby. Adopt its primary, and join this host with an empty data directory"
-        );
+        refuse!("this server is a standby. Adopt its primary, and then join this host");
     }
     if !(MIN_MAJOR..=MAX_MAJOR).contains(&survey.major) {
         refuse!(
