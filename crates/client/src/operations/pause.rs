@@ -1,6 +1,6 @@
 //! Pauses or resumes a cluster.
 
-use primacy_model::{Cluster, Member, MemberData, MemberName, Version};
+use primacy_model::{Cluster, Member, MemberData, MemberName, ProblemKind, Role, Version};
 use primacy_net::Method;
 use serde_json::{Value, json};
 
@@ -12,11 +12,11 @@ use crate::http::REQUEST_TIMEOUT;
 const REKEY: &str = "x-primacy-rekey";
 
 pub async fn set(remote: &Remote, cluster: &Cluster, member: &Member, is_paused: bool) -> Outcome {
+    if !is_paused && let Err(reason) = require_resumable(remote, cluster).await {
+        return Outcome::new(Status::Refused, reason);
+    }
     let mut patch = json!({"pause": is_paused.then_some(true)});
     if !is_paused && rekeyed_leader(cluster).is_some() {
-        if let Err(reason) = require_resumable(remote, cluster).await {
-            return Outcome::new(Status::Refused, reason);
-        }
         patch[REKEY] = Value::Null;
     }
     match Outcome::of(
@@ -41,6 +41,18 @@ pub async fn set(remote: &Remote, cluster: &Cluster, member: &Member, is_paused:
         },
         other => other,
     }
+}
+
+/// Returns a primary that runs with other files, while the leader lock is free. Its agent cannot log in, or it would have taken the lock.
+fn foreign_primary(cluster: &Cluster) -> Option<&Member> {
+    cluster.members.iter().find(|Member { data, .. }| {
+        cluster.is_unlocked()
+            && data.role != Some(Role::Replica)
+            && data
+                .problems
+                .iter()
+                .any(|it| it.is(ProblemKind::OtherFiles))
+    })
 }
 
 /// Returns the patch that records the leader at the beginning of a change of keys.
@@ -68,7 +80,14 @@ pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
 }
 
 /// Fails while the leader lacks the new keys. It would not learn of the end of the pause, and would stay a primary beside the next one.
+/// Also fails while a standby would replace a primary that has committed without it.
 pub async fn require_resumable(remote: &Remote, cluster: &Cluster) -> Result<(), String> {
+    if let Some(Member { name, .. }) = foreign_primary(cluster) {
+        return Err(format!(
+            "another program has started the primary {name} with other configuration files, and no member leads. \
+             A standby would take over without its latest commits. Run `primacy restart` for {name} first"
+        ));
+    }
     // Only an operator chooses another leader in a pause.
     let former =
         rekeyed_leader(cluster).filter(|it| cluster.is_unlocked() || cluster.is_led_by(&it.name));
