@@ -29,6 +29,8 @@ const TOO_SMALL: [&str; 3] = [
 const ADVICE_DELAY: Duration = Duration::from_secs(20);
 /// Maximum time for a finding to end after the cluster is complete. It leaves time for the advice to take effect.
 const FLAW_TIMEOUT: Duration = Duration::from_secs(45);
+/// Minimum time for which a host stays away: the `ttl` of `init`. `list` does not show the loss of a witness.
+const ABSENCE_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) struct Oracle {
     pub(super) faults: Vec<String>,
@@ -72,6 +74,7 @@ impl Life {
 
     /// Waits until the cluster has settled without these hosts, and checks it.
     pub(super) async fn verify_without(&mut self, absent: &[Node]) -> Result<()> {
+        sleep(ABSENCE_DELAY.saturating_sub(self.oracle.step_began.elapsed())).await;
         let present = Node::without(&self.nodes, absent);
         let roles = self.settled(&present).await?;
         self.verify_rows(roles.leader, &present).await?;
