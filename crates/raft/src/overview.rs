@@ -1,6 +1,6 @@
 //! The members of the group as a client sees them: their roles and releases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,6 +106,8 @@ pub struct Overview {
     pub releases: BTreeMap<String, String>,
     /// The members that never catch up, because their release cannot apply the group's log.
     outdated: Vec<String>,
+    /// The hosts that answer none of the responding members.
+    pub(crate) silent: BTreeSet<String>,
     /// The error of each member that cannot store entries, by its address.
     disk_failures: BTreeMap<String, String>,
 }
@@ -117,6 +119,7 @@ impl From<Majority> for Overview {
             majority,
             releases: BTreeMap::new(),
             outdated: Vec::new(),
+            silent: BTreeSet::new(),
             disk_failures: BTreeMap::new(),
         }
     }
@@ -130,6 +133,9 @@ impl Overview {
         let confirmed = votes.filter(|vote| vote.committed);
         let leader = confirmed.map(|vote| (vote.leader_id.term, vote.leader_id.node_id));
         let leader = leader.max().map(|(_, node)| node);
+        let silent = responses()
+            .map(|it| it.silent.clone())
+            .reduce(|all, one| &all & &one);
         let group_level = responses().map(|it| it.group_level).max().unwrap_or(0);
 
         let failure = |(address, state): &Standing| {
@@ -166,6 +172,7 @@ impl Overview {
             },
             releases,
             outdated,
+            silent: silent.unwrap_or_default(),
             disk_failures,
         }
     }

@@ -7,6 +7,7 @@ use primacy_dcs::{Host, Seats, VoteChange};
 use primacy_model::Cluster;
 use tokio::time::Instant;
 
+use crate::probes::SILENT_HOST_TIMEOUT;
 use crate::{MemberChange, RaftClient};
 
 /// Maximum time for a host to respond, including the TLS handshake.
@@ -15,13 +16,27 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 impl RaftClient {
     /// Asks these hosts and the members of the store for their states.
     pub async fn seats(&self, hosts: &[Host], cluster: &Cluster) -> Seats {
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let probes = hosts.iter().map(|it| async move {
+        let overview = &self.overview(Instant::now() + RESPONSE_TIMEOUT).await;
+        let has_no_vote = |host: &&Host| {
+            overview
+                .majority
+                .members
+                .iter()
+                .all(|it| it.address != host.address)
+        };
+        let probes = hosts.iter().filter(has_no_vote).map(|it| async move {
+            let is_silent = overview.silent.contains(&it.address);
+            let deadline = Instant::now()
+                + if is_silent {
+                    SILENT_HOST_TIMEOUT
+                } else {
+                    RESPONSE_TIMEOUT
+                };
             self.can_vote(&it.address, deadline)
                 .await
                 .then_some(&it.address)
         });
-        let (able, overview) = tokio::join!(join_all(probes), self.overview(deadline));
+        let able = join_all(probes).await;
         Seats::new(hosts, &overview.majority, cluster, |it| {
             able.contains(&Some(&it.address))
         })

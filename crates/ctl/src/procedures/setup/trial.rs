@@ -133,12 +133,12 @@ async fn reach_member(trial: &Layout, record: &Record) -> Result<(), String> {
         }
         Ok(())
     };
-    let mut result = Err("the invitation names no other member".to_owned());
-    for host in contacts {
-        result = reach(host).await;
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
+    let attempts = primacy_net::Staggered::new(contacts.iter().map(reach));
+    attempts
+        .first_success()
+        .await
+        .map_err(|failures: Vec<String>| {
+            let first = failures.into_iter().next();
+            first.unwrap_or_else(|| "the invitation names no other member".into())
+        })
 }
