@@ -131,7 +131,9 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         cluster
             .members
             .iter()
-            .flat_map(|it| facts.member_problems(it)),
+            .flat_map(|it| facts.member_problems(it))
+            // An agent may have counted the voters while a vote was moving.
+            .filter(|it| !it.is(ProblemKind::StoreSize) || facts.store.majority.is_none()),
     );
     // A copied file has two wrong addresses.
     let addresses = problems
