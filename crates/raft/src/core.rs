@@ -66,8 +66,8 @@ pub(crate) struct Core {
     pub(crate) disk_failure: Mutex<Option<String>>,
     /// Why the member does not participate.
     pub(crate) obstacle: Mutex<Option<String>>,
-    /// The name of the new group that this member must create alone; see [`crate::recovery`].
-    pub(crate) successor: Mutex<Option<String>>,
+    /// The new group that this member must create alone; see [`crate::recovery`].
+    pub(crate) successor: Mutex<Option<recovery::Successor>>,
     /// Notified when `successor` is set.
     pub(crate) succession: Notify,
     /// The other members that have not reported the level of this release yet.
@@ -278,12 +278,6 @@ impl Core {
         if let (Some(_), Some(membership)) = (self.incarnation().replica.group(), self.membership())
         {
             self.identity.set_group(everyone(&membership));
-        } else if !self.may_create {
-            // Two hosts without a vote have different partners, and would refuse each other.
-            let members = Vec::from_iter(self.learned.lock().members.clone());
-            if !members.is_empty() {
-                self.identity.set_group(members);
-            }
         }
     }
 
@@ -480,7 +474,7 @@ impl Core {
         *self.obstacle.lock() = obstacle;
     }
 
-    pub(crate) fn lock_successor(&self) -> MutexGuard<'_, Option<String>> {
+    pub(crate) fn lock_successor(&self) -> MutexGuard<'_, Option<recovery::Successor>> {
         self.successor.lock()
     }
 

@@ -110,7 +110,8 @@ impl Identity {
         Identity {
             addr: addr.map(canonical),
             configured: config.members(),
-            group: Mutex::default(),
+            // Hosts that never create a group need not have the same partners.
+            group: Mutex::new((!config.create).then(|| config.members())),
             key: stretch(password),
             has_password: !password.is_empty(),
             timeout: config.timings.connection_timeout,

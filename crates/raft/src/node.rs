@@ -27,6 +27,7 @@ use crate::members::everyone;
 use crate::network::Network;
 use crate::overview::Observer;
 use crate::peers::Peers;
+use crate::recovery::Successor;
 use crate::reign;
 use crate::remote_watch;
 use crate::replica::Replica;
@@ -265,10 +266,7 @@ async fn run(core: Arc<Core>, config: RaftConfig) {
             core.problems.report("own", reason);
             core.set_obstacle(Some(failure.to_string()));
             let is_obsolete = matches!(failure, RaftError::Obsolete { .. })
-                || core.lock_successor().is_some()
-                    && core
-                        .standing()
-                        .is_ok_and(|it| !it.is_voter_with_data(&core.addr));
+                || core.lock_successor().as_ref().is_some_and(|it| it.is_empty);
             *core.disk_failure.lock() = core.incarnation().disk.failure();
             end_incarnation(&core).await;
             reopen(&core, &config, is_obsolete).await;
@@ -361,7 +359,7 @@ async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
                 disk.set_aside(&given_up)
                     .map_err(|error| unreadable(&disk, &error))?;
             }
-            if let Some(group) = successor {
+            if let Some(Successor { group, .. }) = successor {
                 let founded = disk.create_group(&group, replaced.as_deref());
                 founded.map_err(|error| unreadable(&disk, &error))?;
             }

@@ -16,7 +16,7 @@ use crate::config::node_id;
 use crate::core::{Core, refused, unavailable};
 use crate::disk::PersistentState;
 use crate::join::ask;
-use crate::members::{Membership, voters, votes};
+use crate::members::{Membership, voters};
 use crate::message::Reply;
 use crate::overview::{Standing, of_newest_group};
 
@@ -43,14 +43,11 @@ pub(crate) fn new_group_name() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-impl PersistentState {
-    pub(crate) fn is_voter_with_data(&self, address: &str) -> bool {
-        self.recovering.is_none()
-            && self
-                .membership
-                .as_ref()
-                .is_some_and(|it| votes(it, address))
-    }
+/// The group that this member must create alone.
+#[derive(Clone)]
+pub(crate) struct Successor {
+    pub(crate) group: String,
+    pub(crate) is_empty: bool,
 }
 
 /// Finds out what is left of the store, from the answers of all known hosts. If no voter is left, `heir` may begin with an empty store.
@@ -60,11 +57,11 @@ impl PersistentState {
 /// Why there is nothing to recover, or nothing to recover from.
 pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remains, String> {
     let (standings, membership) = of_newest_group(answers);
-    let mut responding = answers
+    let heir = heir.filter(|heir| answers.iter().any(|it| it.0 == *heir && it.1.is_some()));
+    let has_data = standings
         .iter()
-        .filter_map(|it| Some((&it.0, it.1.as_ref()?)));
-    let heir = heir.filter(|heir| responding.clone().any(|it| it.0 == heir));
-    let has_data = responding.any(|(address, state)| state.is_voter_with_data(address));
+        .flat_map(|it| &it.1)
+        .any(|it| !it.is_fresh() && it.recovering.is_none());
     match (heir, membership) {
         (Some(heir), _) if !has_data => Ok(Remains {
             survivor: heir.to_owned(),
@@ -150,18 +147,24 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
     if (group.is_empty() || own.replaced.contains(group)) && core.lock_epoch().is_some() {
         return Reply::Answer(Answer::Noted);
     }
-    let data = own
-        .group
-        .as_deref()
-        .filter(|_| own.is_voter_with_data(&core.addr));
-    if core.lock_successor().is_some() || data.unwrap_or_default() != group {
+    let is_created = match group {
+        "" => {
+            own.recovering.is_none()
+                && own
+                    .membership
+                    .iter()
+                    .any(|it| voters(it) == [core.addr.clone()])
+        }
+        former => own.group.as_deref() != Some(former),
+    };
+    if core.lock_successor().is_some() || is_created {
         return unavailable("the new group does not work yet");
     }
     let mut answers = ask(core, core.contacts()).await;
     answers.push((core.addr.clone(), Some(own)));
     match remains(Some(&core.addr), &answers) {
         Err(reason) => return refused(reason),
-        Ok(remains) if remains.survivor != core.addr => {
+        Ok(remains) if remains.survivor != core.addr || remains.group != group => {
             return refused(format!(
                 "{} has newer data: run the command again",
                 remains.survivor
@@ -178,7 +181,10 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         lost.join(", "),
         core.addr
     );
-    *core.lock_successor() = Some(new);
+    *core.lock_successor() = Some(Successor {
+        group: new,
+        is_empty: group.is_empty(),
+    });
     core.succession.notify_one();
     unavailable("the new group does not work yet")
 }

@@ -85,17 +85,24 @@ impl TestGroup {
         self.nodes[number] = Some(RaftNode::start(self.config(number)).await.unwrap());
     }
 
+    fn joined_config(&self, number: usize) -> RaftConfig {
+        RaftConfig {
+            create: false,
+            ..self.config(number)
+        }
+    }
+
+    async fn start_joined(&mut self, number: usize) {
+        self.nodes[number] = Some(RaftNode::start(self.joined_config(number)).await.unwrap());
+    }
+
     /// Starts a further host as `join` does, without a vote. It knows only the hosts before it.
     async fn start_outside(&mut self) -> usize {
         let (number, mut new) = (self.addrs.len(), TestGroup::new(1));
         self.addrs.append(&mut new.addrs);
         self.dirs.append(&mut new.dirs);
-        let config = RaftConfig {
-            create: false,
-            ..self.config(number)
-        };
-        self.nodes
-            .push(Some(RaftNode::start(config).await.unwrap()));
+        self.nodes.push(None);
+        self.start_joined(number).await;
         let core = self.node(number).core();
         eventually("a route to the voters", || core.is_outside().then_some(())).await;
         number

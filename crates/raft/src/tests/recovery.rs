@@ -6,7 +6,7 @@ use super::group::{restore, save, wipe};
 use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
 use crate::join::ask;
 use crate::members::MemberChange;
-use crate::{Backup, RaftClient, RaftConfig};
+use crate::{Backup, RaftClient};
 
 async fn wait_until_set_aside(group: &TestGroup, number: usize) {
     let copy = group
@@ -254,11 +254,7 @@ async fn a_host_that_has_lost_its_vote_begins_an_empty_store() {
     group.wait_for_level().await;
     set(&*group.store(0), "/k", "outdated").await;
     let (heir, other) = (group.start_outside().await, group.start_outside().await);
-    let client = RaftClient::new(&RaftConfig {
-        create: false,
-        ..group.config(heir)
-    })
-    .unwrap();
+    let client = RaftClient::new(&group.joined_config(heir)).unwrap();
     for change in [MemberChange::Add, MemberChange::Remove] {
         client
             .change_members(&change(group.addrs[heir].clone()), soon())
@@ -282,4 +278,39 @@ async fn a_host_that_has_lost_its_vote_begins_an_empty_store() {
     group.stop(heir).await;
     group.start(0).await;
     wait_until_set_aside(&group, 0).await;
+}
+
+/// Recovers the store on a host that has just started. A probe may still fail because of the earlier connection.
+async fn recover_empty(group: &TestGroup, heir: usize) {
+    let (client, deadline) = (RaftClient::new(&group.joined_config(heir)).unwrap(), soon());
+    loop {
+        let remains = client.remains(short()).await.unwrap();
+        assert!(!remains.has_data());
+        match client.recover(&remains, deadline).await {
+            Ok(()) => return,
+            Err(reason) => assert!(Instant::now() < deadline, "{reason}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_has_missed_its_removal_is_no_base_for_a_recovery() {
+    let mut group = TestGroup::started(3).await;
+    group.wait_for_level().await;
+    let last_but_one = group.wait_for_leader().await;
+    let (stale, last) = ((last_but_one + 1) % 3, (last_but_one + 2) % 3);
+    set(&*group.store(stale), "/k", "outdated").await;
+    group.stop(stale).await;
+    for number in [stale, last_but_one] {
+        let change = MemberChange::Remove(group.addrs[number].clone());
+        group
+            .client()
+            .change_members(&change, soon())
+            .await
+            .unwrap();
+    }
+    group.stop(last).await;
+    group.start_joined(stale).await;
+    recover_empty(&group, stale).await;
+    assert_eq!(get(&*group.store(stale), "/k").await, None);
 }
