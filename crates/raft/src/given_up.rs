@@ -11,6 +11,9 @@ use crate::disk::PersistentState;
 use crate::log::blocking;
 use crate::overview::Standing;
 
+/// Stands for the replaced group if the host that recovered the store had lost all files, and so did not know its name.
+pub(crate) const UNNAMED: &str = "unnamed";
+
 impl PersistentState {
     /// Returns all groups that the host knows to be replaced.
     pub(crate) fn former_groups(&self) -> impl Iterator<Item = &String> {
@@ -32,13 +35,26 @@ impl Core {
 pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
     let incarnation = core.incarnation();
     let applied = incarnation.replica.read(|state| state.replaced.clone());
+    // Hosts that never create a store only meet another group after a recovery.
+    let own = incarnation
+        .replica
+        .group()
+        .filter(|_| !core.may_create && !applied.contains(UNNAMED));
+    let current = without_replaced(answers);
+    let unnamed = own.filter(|own| {
+        let others = current.iter().flat_map(|it| &it.1);
+        let successors = others.filter(|it| it.replaced.contains(UNNAMED));
+        successors
+            .flat_map(|it| &it.group)
+            .any(|it| it != own && !core.is_given_up(Some(it)))
+    });
     let known = {
         let reported = answers
             .iter()
             .flat_map(|it| &it.1)
             .flat_map(PersistentState::former_groups);
         let mut known = core.given_up.lock();
-        known.extend(reported.cloned().chain(applied));
+        known.extend(reported.cloned().chain(applied).chain(unnamed));
         known.clone()
     };
     for (_, answer) in answers {

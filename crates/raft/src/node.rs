@@ -360,7 +360,10 @@ async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
                     .map_err(|error| unreadable(&disk, &error))?;
             }
             if let Some(Successor { group, .. }) = successor {
-                let founded = disk.create_group(&group, replaced.as_deref());
+                let founded = disk.create_group(
+                    &group,
+                    replaced.as_deref().or(Some(crate::given_up::UNNAMED)),
+                );
                 founded.map_err(|error| unreadable(&disk, &error))?;
             }
             let replica = former.load_again(disk.clone());

@@ -314,3 +314,17 @@ async fn a_file_that_has_missed_its_removal_is_no_base_for_a_recovery() {
     recover_empty(&group, stale).await;
     assert_eq!(get(&*group.store(stale), "/k").await, None);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_whose_name_was_lost_is_given_up_too() {
+    let mut group = TestGroup::started(1).await;
+    let heir = group.start_outside().await;
+    group.stop(0).await;
+    group.stop(heir).await;
+    group.dirs[heir] = tempfile::tempdir().unwrap();
+    group.start_joined(heir).await;
+    recover_empty(&group, heir).await;
+    set(&*group.store(heir), "/k", "new").await;
+    group.start_joined(0).await;
+    assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("new"));
+}
