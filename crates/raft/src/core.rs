@@ -29,7 +29,7 @@ use crate::proposals::Proposals;
 use crate::recovery;
 use crate::replica::{Notice, Replica};
 use crate::reports::ProblemLog;
-use crate::routes::Routes;
+use crate::routes::{RETRY_DELAY, Routes};
 use crate::types::{LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
@@ -337,7 +337,11 @@ impl Core {
         }
         let outside = self.outside.lock().clone();
         if let Some(others) = outside.filter(|_| !call.forwarded) {
-            let result = self.routes.call(&others, call.clone(), deadline).await;
+            // The caller must get the reason before it gives up, or it blames this host.
+            let result = self
+                .routes
+                .call(&others, call.clone(), deadline - RETRY_DELAY / 2)
+                .await;
             return relayed(&Request::Call(call), result);
         }
         if let Some(reason) = self.obstacle() {

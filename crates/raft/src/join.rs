@@ -74,9 +74,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
-const NO_STORE: &str = "this host has no data of the store, and reaches no host that has. Start one. If all are lost permanently, \
-    run `primacy store recover`";
-
 const NO_SUCCESSOR: &str = "the former store was given up, and this host reaches no member of the new one. Start one. If all are \
     lost permanently, stop all hosts and move away the files in raft.data_dir, to start with an empty store";
 
@@ -283,7 +280,7 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
         let decision = match finds_store || core.may_create && own.given_up.is_empty() {
             true => decide(&core.addr, &own, &others),
             false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
-            false => JoinDecision::Wait(NO_STORE.into()),
+            false => JoinDecision::Wait(no_store_reason(core)),
         };
         match decision {
             JoinDecision::TakePart => {
@@ -355,9 +352,20 @@ async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
     core.incarnation().replica.announce_replacement();
 }
 
+fn no_store_reason(core: &Core) -> String {
+    let voters = core.learned.lock().members.iter().join(", ");
+    let voters = if voters.is_empty() { "one" } else { &voters };
+    format!(
+        "this host has no data of the store, and reaches no host that has. Start {voters}. If all voters are lost permanently, \
+         run `primacy store recover`"
+    )
+}
+
 fn outside_reason(core: &Core, own: &PersistentState, group: &[String]) -> String {
     let (address, group) = (&core.addr, group.join(", "));
-    if own.is_fresh() {
+    if !core.may_create {
+        format!("{address} has no vote, and uses the store through {group}")
+    } else if own.is_fresh() {
         format!(
             "{address} is not a member of the store, which has the members {group}. It uses the store through them. To let it \
              vote, run: primacy store members add {address}"

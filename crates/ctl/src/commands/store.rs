@@ -123,7 +123,7 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
     ))?;
     } else {
         context.print(format!("No host that responds has data of the store. {survivor} can create an empty one. A standby then leads only after \
-            `primacy failover --candidate`."))?;
+            `primacy failover --candidate`. A former primary that has not followed another one leads by itself, without later commits."))?;
     }
     context.print(format!(
         "First make sure that the agents on {lost} and their PostgreSQL servers are stopped. If they only cannot be reached, they may \
