@@ -88,7 +88,7 @@ impl Life {
             .map(drop)
     }
 
-    /// embedded-store.md, "After the loss of a majority", and troubleshooting.md, "No leader".
+    /// embedded-store.md, "Recover from quorum loss", and troubleshooting.md, "No leader".
     pub(super) async fn recover_store(&mut self, survivor: Node, former: Roles) -> Result<()> {
         let (host, lost_at) = (survivor.host, Instant::now());
         let output = self
