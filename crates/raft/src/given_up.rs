@@ -8,11 +8,9 @@ use std::collections::BTreeSet;
 
 use crate::core::Core;
 use crate::disk::PersistentState;
+use crate::lineage::supersedes;
 use crate::log::blocking;
 use crate::overview::Standing;
-
-/// Stands for the replaced group if the host that recovered the store had lost all files, and so did not know its name.
-pub(crate) const UNNAMED: &str = "unnamed";
 
 impl PersistentState {
     /// Returns all groups that the host knows to be replaced.
@@ -35,26 +33,24 @@ impl Core {
 pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
     let incarnation = core.incarnation();
     let applied = incarnation.replica.read(|state| state.replaced.clone());
-    // Hosts that never create a store only meet another group after a recovery.
-    let own = incarnation
-        .replica
-        .group()
-        .filter(|_| !core.may_create && !applied.contains(UNNAMED));
-    let current = without_replaced(answers);
-    let unnamed = own.filter(|own| {
-        let others = current.iter().flat_map(|it| &it.1);
-        let successors = others.filter(|it| it.replaced.contains(UNNAMED));
-        successors
-            .flat_map(|it| &it.group)
-            .any(|it| it != own && !core.is_given_up(Some(it)))
-    });
+    let own = incarnation.replica.group();
     let known = {
-        let reported = answers
-            .iter()
-            .flat_map(|it| &it.1)
-            .flat_map(PersistentState::former_groups);
+        let states = || answers.iter().flat_map(|it| &it.1);
         let mut known = core.given_up.lock();
-        known.extend(reported.cloned().chain(applied).chain(unnamed));
+        known.extend(
+            states()
+                .flat_map(PersistentState::former_groups)
+                .cloned()
+                .chain(applied),
+        );
+        let groups = states().flat_map(|it| &it.group).chain(&own);
+        let current = Vec::from_iter(groups.filter(|it| !known.contains(*it)));
+        let is_superseded = |group: &&String| {
+            current
+                .iter()
+                .any(|it| supersedes(it, group, core.may_create))
+        };
+        known.extend(current.iter().copied().filter(is_superseded).cloned());
         known.clone()
     };
     for (_, answer) in answers {

@@ -50,6 +50,7 @@ mod given_up;
 mod handshake;
 mod join;
 mod level;
+mod lineage;
 mod log;
 mod machine;
 mod members;

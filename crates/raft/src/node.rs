@@ -156,7 +156,7 @@ impl RaftNode {
     pub fn create_store(config: &RaftConfig) -> Result<(), RaftError> {
         let disk = Disk::open(&config.data_dir, &own_address(config)?, &config.members())?;
         let create = || match disk.standing()?.is_fresh() {
-            true => disk.create_group(&crate::recovery::new_group_name(), None),
+            true => disk.create_group(&crate::lineage::new_name(), None),
             false => Ok(()),
         };
         create().map_err(|error| unreadable(&disk, &error))
@@ -351,7 +351,6 @@ async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
         let (config, addr, members) = (config.clone(), core.addr.clone(), core.configured.clone());
         let former = core.incarnation().replica.clone();
         let successor = core.lock_successor().clone();
-        let replaced = former.group().or_else(|| core.learned.lock().group.clone());
         let given_up = core.given_up.lock().clone();
         let opened = spawn_blocking(move || {
             let disk = Arc::new(Disk::open(&config.data_dir, &addr, &members)?);
@@ -359,11 +358,8 @@ async fn reopen(core: &Core, config: &RaftConfig, is_obsolete: bool) {
                 disk.set_aside(&given_up)
                     .map_err(|error| unreadable(&disk, &error))?;
             }
-            if let Some(Successor { group, .. }) = successor {
-                let founded = disk.create_group(
-                    &group,
-                    replaced.as_deref().or(Some(crate::given_up::UNNAMED)),
-                );
+            if let Some(Successor { group, former, .. }) = successor {
+                let founded = disk.create_group(&group, former.as_deref());
                 founded.map_err(|error| unreadable(&disk, &error))?;
             }
             let replica = former.load_again(disk.clone());

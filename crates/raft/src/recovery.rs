@@ -16,6 +16,7 @@ use crate::config::node_id;
 use crate::core::{Core, refused, unavailable};
 use crate::disk::PersistentState;
 use crate::join::ask;
+use crate::lineage;
 use crate::members::{Membership, voters};
 use crate::message::Reply;
 use crate::overview::{Standing, of_newest_group};
@@ -39,14 +40,11 @@ impl Remains {
     }
 }
 
-pub(crate) fn new_group_name() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
 /// The group that this member must create alone.
 #[derive(Clone)]
 pub(crate) struct Successor {
     pub(crate) group: String,
+    pub(crate) former: Option<String>,
     pub(crate) is_empty: bool,
 }
 
@@ -175,7 +173,12 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         }
         Ok(_) => {}
     }
-    let new = new_group_name();
+    let former = core
+        .incarnation()
+        .replica
+        .group()
+        .or_else(|| core.learned.lock().group.clone());
+    let new = lineage::successor_name(former.as_deref());
     tracing::warn!(
         "raft: an operator gives up {}; {} founds the new group {new} with its data",
         lost.join(", "),
@@ -183,6 +186,7 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
     );
     *core.lock_successor() = Some(Successor {
         group: new,
+        former,
         is_empty: group.is_empty(),
     });
     core.succession.notify_one();

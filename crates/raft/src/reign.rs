@@ -48,7 +48,7 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
 }
 
 async fn take_over(raft: &Raft) -> Option<LeaderEpoch> {
-    let group = crate::recovery::new_group_name();
+    let group = crate::lineage::new_name();
     let command = Command {
         reign: 0,
         at: 0,

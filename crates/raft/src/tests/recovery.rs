@@ -328,3 +328,20 @@ async fn a_store_whose_name_was_lost_is_given_up_too() {
     group.start_joined(0).await;
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("new"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_later_of_two_separate_recoveries_wins() {
+    let mut group = TestGroup::started(2).await;
+    group.wait_for_level().await;
+    for (survivor, value) in [(0, "earlier"), (1, "later")] {
+        group.stop(0).await;
+        group.stop(1).await;
+        group.start(survivor).await;
+        let client = group.client();
+        let remains = client.remains(soon()).await.unwrap();
+        client.recover(&remains, soon()).await.unwrap();
+        set(&*client.store(), "/k", value).await;
+    }
+    group.start(0).await;
+    assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("later"));
+}
