@@ -196,6 +196,8 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         if let Some(reason) = lacks_quorum(core, &after, &standings) {
             return refused(reason);
         }
+        // If this fails, the new member replays the log instead.
+        let _ = timeout(STEP_TIMEOUT, compact(raft)).await;
         let nodes = [(id, BasicNode::new(address))].into();
         return match commit(raft, ChangeMembers::AddNodes(nodes)).await {
             Reply::Answer(_) => unavailable(format!("{address} is copying the data of the store")),
@@ -222,6 +224,22 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         ));
     }
     commit(raft, ChangeMembers::AddVoterIds([id].into())).await
+}
+
+/// Replaces the log by a snapshot, which a new member copies in one message. A long log would delay the handover of a vote.
+async fn compact(raft: &Raft) -> Option<()> {
+    let mut metrics = raft.data_metrics();
+    let applied = metrics
+        .borrow()
+        .last_applied
+        .filter(|it| it.index > MAX_LAG)?;
+    raft.trigger().snapshot().await.ok()?;
+    metrics
+        .wait_for(|it| it.snapshot >= Some(applied))
+        .await
+        .ok()?;
+    // The other members may still lack the last entries.
+    raft.trigger().purge_log(applied.index - MAX_LAG).await.ok()
 }
 
 async fn remove(core: &Core, raft: &Raft, membership: &Membership, address: &str) -> Reply {
