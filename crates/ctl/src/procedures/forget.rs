@@ -32,6 +32,21 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Some(port) => voters::survey(context, &cluster, port, None).await?,
         None => primacy_dcs::Seats::default(),
     };
+    let by_address = seats
+        .0
+        .iter()
+        .find(|it| it.host.address == name && !it.responds);
+    // After a move, the member's name also belongs to its new address.
+    let has_moved = |label: &str| {
+        seats
+            .0
+            .iter()
+            .any(|it| it.responds && it.host.label() == label)
+    };
+    let label = by_address
+        .map(|it| it.host.label())
+        .filter(|it| !has_moved(it));
+    let name = label.map_or(name, str::to_owned);
     for seat in &mut seats.0 {
         seat.leaves = slot_name(seat.host.label()) == slot_name(&name) || seat.host.address == name;
     }
