@@ -655,7 +655,7 @@ fn fragile_votes_are_named_with_their_remedy() {
         (
             [votes, votes, None],
             2,
-            "Run `primacy store members add 10.0.0.13:2380` [store.size]",
+            "more than a minute, run `primacy store members add 10.0.0.13:2380` [store.size]",
         ),
         ([votes, Some(CatchingUp), None], 2, "would fail"),
         ([votes, votes, Some(Silent)], 2, "`primacy forget pg3`"),

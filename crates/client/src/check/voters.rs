@@ -126,8 +126,12 @@ impl Facts<'_> {
         } else {
             ProblemKind::StoreVoters
         };
+        let run = match self.global.pause || seats.unattended_changes().is_empty() {
+            true => "Run",
+            false => "The agents move them by themselves. If that takes more than a minute, run",
+        };
         let text = format!(
-            "the votes in the store are on {}, and should be on {}. Run {commands}",
+            "the votes in the store are on {}, and should be on {}. {run} {commands}",
             seats.voters().map(|it| it.host.label()).join(", "),
             seats
                 .choose()
