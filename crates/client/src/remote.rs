@@ -59,8 +59,11 @@ impl Remote {
             Err(error @ StoreError::Unavailable { .. }) => error,
             result => return Ok(result?),
         };
-        // If no member responds, the fault may be this host's, and the error names it.
-        let majority = self.majority().await.filter(|it| it.responding() > 0);
+        // If no host responds, the fault may be this host's, and the error names it. The embedded store then shows no members.
+        let majority = self
+            .majority()
+            .await
+            .filter(|it| it.is_embedded || it.responding() > 0);
         let divided = |it: &Majority| {
             let text = format!(
                 "{} of {} members of the store respond, but no majority confirms a read. Check the network between them",

@@ -1,5 +1,6 @@
 //! Access to the store from outside the group, for operators' commands.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub struct RaftClient {
 struct Outside {
     routes: Routes,
     members: Vec<String>,
+    /// The members that the agent of this host has last seen.
+    saved: BTreeSet<String>,
     /// The host that `store recover` may give an empty store.
     heir: Option<String>,
     #[cfg_attr(not(test), expect(dead_code, reason = "tests set them"))]
@@ -61,10 +64,8 @@ impl RaftClient {
     /// [`RaftError::Config`] if no member is configured, or the certificates cannot be used.
     pub fn new(config: &RaftConfig) -> Result<RaftClient, RaftError> {
         let own = config.self_addr.as_deref().map(canonical);
-        let known = own
-            .iter()
-            .cloned()
-            .chain(Contacts::read(config).addresses());
+        let contacts = Contacts::read(config);
+        let known = own.iter().cloned().chain(contacts.addresses());
         let members: Vec<String> = known.chain(config.members()).unique().collect();
         if members.is_empty() {
             return Err(RaftError::Config {
@@ -81,6 +82,7 @@ impl RaftClient {
             outside: Arc::new(Outside {
                 routes: Routes::new(Arc::new(peers)),
                 members,
+                saved: contacts.members,
                 heir: own.filter(|_| !config.create),
                 faults,
                 _stop,
@@ -199,7 +201,16 @@ impl RaftClient {
 impl Outside {
     /// Requests the persistent state of each member. Also returns the newest membership that any of them knows.
     async fn standings(&self, deadline: Instant) -> (Vec<Standing>, Option<Membership>) {
-        of_newest_group(&self.probe(deadline).await)
+        self.of_members(&self.probe(deadline).await)
+    }
+
+    fn of_members(&self, answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
+        let (mut standings, membership) = of_newest_group(answers);
+        if membership.is_none() && self.heir.is_some() && !self.saved.is_empty() {
+            // Only hosts without a vote respond.
+            standings.retain(|it| self.saved.contains(&it.0));
+        }
+        (standings, membership)
     }
 
     /// Returns the response of each host, also of those that are not members.
@@ -249,7 +260,14 @@ impl Outside {
 #[async_trait]
 impl Route for RaftClient {
     async fn members(&self, deadline: Instant) -> Vec<StoreMember> {
-        self.overview(deadline).await.majority.members
+        let answers = self.outside.probe(deadline).await;
+        // If no host responds, the fault may be this host's.
+        if answers.iter().all(|it| it.1.is_none()) {
+            return Vec::new();
+        }
+        Overview::of(self.outside.of_members(&answers).0)
+            .majority
+            .members
     }
 
     async fn attempt(&self, body: Body, deadline: Instant) -> Result<Reply, AskError> {

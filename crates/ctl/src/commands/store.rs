@@ -164,7 +164,7 @@ async fn change_members(
         .to_lowercase();
     let client = embedded(context)?;
     let deadline = Instant::now() + STATUS_TIMEOUT;
-    let members = client.store().members(deadline).await?;
+    let members = client.overview(deadline).await.majority.members;
     let member = members.iter().find(|member| member.address == address);
     let change = change(address.clone());
     match (&change, member.map(|member| member.state)) {
