@@ -1,5 +1,7 @@
 //! The content of the generated files. This module does no I/O.
 
+use std::path::Path;
+
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_config::Map;
@@ -10,6 +12,17 @@ use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
 use super::requirements::CLIENT_NAMES;
+
+/// Returns the directory to which `pg_wal` links, if that is outside the data.
+pub(super) fn outside_wal(data: &Path) -> Option<String> {
+    let (data, wal) = (
+        data.canonicalize().ok()?,
+        data.join("pg_wal").canonicalize().ok()?,
+    );
+    wal.to_str()
+        .filter(|_| !wal.starts_with(data))
+        .map(str::to_owned)
+}
 
 pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     let Invitation {
@@ -123,7 +136,7 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
         for (name, value) in own.filter(|(name, _)| has_root || !name.starts_with("ssl_")) {
             tree["postgresql"]["parameters"][name] = json!(value);
         }
-        if let Some(directory) = record.adopted.as_ref().and_then(|it| it.wal_dir.as_ref()) {
+        if let Some(directory) = &record.wal_dir {
             tree["postgresql"]["basebackup"] =
                 json!([{"checkpoint": "fast"}, {"waldir": directory}]);
         }

@@ -127,6 +127,7 @@ impl Layout {
                     .map_err(Failure::file("rename", &backup))?;
             }
         } else if self.root.is_none() {
+            record.wal_dir = files::outside_wal(&data);
             let own = services::all().into_iter().filter(|it| it.uses(&data));
             record.pid_file = own.filter_map(|it| it.debian).find_map(|it| it.pid_file);
         }

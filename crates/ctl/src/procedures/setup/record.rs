@@ -26,6 +26,8 @@ pub(super) struct Record {
     pub(super) bin_dir: Option<PathBuf>,
     /// The `external_pid_file` of Debian's cluster for this data. Without it, `pg_dropcluster` would delete the data of the running server.
     pub(super) pid_file: Option<PathBuf>,
+    /// The directory to which `pg_wal` links. A new copy of the data uses it again.
+    pub(super) wal_dir: Option<String>,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
     /// Set on the host of `init --adopt`.
@@ -65,6 +67,7 @@ impl Record {
             site: requirements::site(options)?,
             bin_dir,
             pid_file: None,
+            wal_dir: None,
             init: None,
             adopted: None,
             former_addresses: Vec::new(),

@@ -46,8 +46,6 @@ pub(super) struct Adopted {
     pub(super) listen: Vec<String>,
     /// They replace the usual ones in the host's file.
     pub(super) parameters: BTreeMap<String, String>,
-    /// The directory to which `pg_wal` links. A new copy of the data uses it again.
-    pub(super) wal_dir: Option<String>,
     /// Set until the adoption is complete.
     pub(super) before: Option<Before>,
 }

@@ -129,11 +129,9 @@ impl Preparation {
         record.adopted = Some(Adopted {
             listen,
             parameters: own_parameters,
-            wal_dir: survey
-                .outside_data(&data_dir.join("pg_wal"))
-                .and_then(|it| Some(it.to_str()?.into())),
             before: None,
         });
+        record.wal_dir = files::outside_wal(data_dir);
 
         let parameters = plan::cluster_parameters(&survey);
         let settings = cluster_settings(layout, &record, &survey, &parameters, clients)?;
@@ -245,9 +243,6 @@ impl Preparation {
         if !copied.is_empty() {
             lines.push(format!("From now on, renew it in {copied}: a rewind would replace the files in the data directory."));
         }
-        if let Some(directory) = record.adopted.as_ref().and_then(|it| it.wal_dir.as_ref()) {
-            lines.push(format!("The WAL of this member stays in {directory}. Other members keep theirs in the data directory, unless their postgresql.basebackup has a waldir."));
-        }
         if survey.get("ssl_cert_file").contains("snakeoil")
             && cluster.adoption.iter().any(|it| !it.server_root.is_empty())
         {
@@ -255,6 +250,9 @@ impl Preparation {
         }
         if survey.get("ssl") != "on" || survey.get("ssl_ca_file").is_empty() {
             lines.push("The server will ask clients for a certificate. A client that offers one of another authority is refused, also with a password.".into());
+        }
+        if let Some(directory) = &record.wal_dir {
+            lines.push(format!("The WAL of this member stays in {directory}. New copies on other hosts keep theirs in the data directory, unless their postgresql.basebackup has a waldir."));
         }
         if !record.invitation.client_names.is_empty() {
             lines.push(format!(
