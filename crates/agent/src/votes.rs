@@ -28,6 +28,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time by which a handover delays the exit. systemd allows a minute for the whole stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time between the stop of PostgreSQL and the decision on a handover. Of two hosts that stop at about the same time, each then sees the
+/// other one stopping, or the later one finds the earlier one gone.
+const OTHER_STOPS_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Votes {
     keeper: Arc<Keeper>,
@@ -138,11 +141,11 @@ impl Keeper {
     async fn hand_over(&self) -> Result<()> {
         let client = self.client().await?;
         let store = client.overview(within(REQUEST_TIMEOUT)).await.majority;
-        if store
-            .indispensable()
-            .all(|it| it.address != self.own.address)
-        {
+        if store.loss().is_some() || store.voters().all(|it| it.address != self.own.address) {
             return Ok(());
+        }
+        if !store.is_minimal() {
+            sleep(OTHER_STOPS_DELAY).await;
         }
         apply(
             &client,

@@ -191,14 +191,20 @@ impl Seats {
     /// There are none either if a voter has not registered, because it would not get its vote back.
     pub fn handover(mut self, address: &str) -> Vec<VoteChange> {
         for seat in &mut self.0 {
-            seat.leaves = seat.host.address == address;
+            // Automation may stop several hosts at once. Each stops its PostgreSQL first.
+            let stops_too = seat.responds && !seat.serves && !seat.host.is_witness;
+            seat.leaves = seat.host.address == address || stops_too;
         }
+        let remaining = self
+            .voters()
+            .filter(|it| it.responds && !it.leaves && !it.is_catching_up());
+        let ends_quorum = 2 * remaining.count() <= self.voters().count();
         let is_useful = self
             .0
             .iter()
             .any(|it| it.serves && it.responds && !it.leaves)
             && self.voters().all(|it| it.host.name.is_some());
-        if is_useful {
+        if ends_quorum && is_useful {
             self.changes()
         } else {
             Vec::new()
