@@ -175,7 +175,10 @@ impl Facts<'_> {
         let count = survivors.iter().map(|it| reach(it)).max().unwrap_or(0);
         let remedy = match self.describe_links().filter(|_| count < survivors.len()) {
             Some(links) => format!(": {links}"),
-            None => ". Start or add another one".into(),
+            None => match self.absent_hosts() {
+                Some(hosts) => format!(". Start or add another one, such as {hosts}"),
+                None => ". Start or add another one".into(),
+            },
         };
         let hosts = indispensable_hosts(self.cluster, majority);
         let others = quorum_warning(&hosts)

@@ -83,6 +83,16 @@ impl Facts<'_> {
         (!hosts.is_empty()).then(|| Seats::new(hosts, store, self.cluster, responds))
     }
 
+    /// Returns the names of the hosts that neither have a vote nor are known to run.
+    pub(super) fn absent_hosts(&self) -> Option<String> {
+        let seats = self.seats()?;
+        let absent = seats
+            .0
+            .iter()
+            .filter(|it| it.state.is_none() && !it.responds);
+        Some(absent.map(|it| it.host.label()).join(", ")).filter(|it| !it.is_empty())
+    }
+
     /// Adds the commands that correct the voters to the problems of the store.
     pub(super) fn advise_on_votes(&self, problems: &mut Vec<Problem>) {
         let Some(seats) = self.seats() else { return };
