@@ -139,6 +139,23 @@ impl Life {
     /// Runs the routine commands of the first finding that has some. Returns whether there was one.
     pub(super) async fn follow_advice(&self, leader: Node, report: &Value) -> Result<bool> {
         for finding in findings(report) {
+            // An empty store does not know the members that were given up. The message says to drop their slots.
+            if finding["id"] == "slot.unknown"
+                && let Some(slot) = text(&finding["text"]).split(' ').nth(1)
+            {
+                self.log(&format!("  as `check` advises: dropping the slot {slot}"));
+                let sql = format!(
+                    "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{slot}'"
+                );
+                self.hosts
+                    .run(
+                        leader.host,
+                        &format!("runuser -u postgres -- psql -c \"{sql}\""),
+                    )
+                    .await?
+                    .success()?;
+                return Ok(true);
+            }
             let is_routine = |command: &&str| ROUTINE.iter().any(|it| command.starts_with(it));
             let advised: Vec<_> = commands(text(&finding["text"]))
                 .filter(is_routine)
