@@ -9,8 +9,8 @@ use crate::{Error, Server};
 /// Retransmissions in a row after which a connection counts as broken. They take at least 1.4 s.
 const MAX_RETRANSMISSIONS: u32 = 3;
 
-/// Returns whether the peer of one of the process's TCP connections has stopped acknowledging packets. Blocks.
-fn retransmits(pid: i32) -> Option<bool> {
+/// Returns whether the peer of one of the process's TCP connections has missed this many retransmissions in a row. Blocks.
+pub(crate) fn retransmits(pid: i32, times: u32) -> Option<bool> {
     let files = Process::new(pid).ok()?.fd().ok()?.flatten();
     let sockets = Vec::from_iter(files.filter_map(|file| match file.target {
         FDTarget::Socket(inode) => Some(inode.to_string()),
@@ -20,7 +20,7 @@ fn retransmits(pid: i32) -> Option<bool> {
     let is_broken = |line: &str| match Vec::from_iter(line.split_whitespace()).get(6..10) {
         Some([count, _, _, inode]) => {
             sockets.iter().any(|it| it == inode)
-                && u32::from_str_radix(count, 16).is_ok_and(|it| it >= MAX_RETRANSMISSIONS)
+                && u32::from_str_radix(count, 16).is_ok_and(|it| it >= times)
         }
         _ => false,
     };
@@ -34,7 +34,7 @@ impl Server {
     pub async fn is_cut_off(&self, connection: &StandbyConnection) -> bool {
         let pid = connection.pid;
         matches!(
-            tokio::task::spawn_blocking(move || retransmits(pid)).await,
+            tokio::task::spawn_blocking(move || retransmits(pid, MAX_RETRANSMISSIONS)).await,
             Ok(Some(true))
         )
     }

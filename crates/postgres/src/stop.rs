@@ -7,12 +7,13 @@
 //! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`] |
 //! | client backends, the shutdown checkpoint | after the request's timeout. Without one, only the disk or a stuck process can delay them, and an immediate shutdown could lose commits that no standby has. The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
-//! | a physical consumer that does not read, before that checkpoint | after PostgreSQL's `wal_sender_timeout` |
+//! | a physical consumer that does not read, before that checkpoint | after PostgreSQL's `wal_sender_timeout`, or at once if its host was lost before the stop |
 //! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
 //! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::standbys::retransmits;
 use crate::{Error, OperationLimit, Server, postmaster, session};
 
 /// Maximum time for a short step of the stop, such as reading files.
@@ -37,6 +39,9 @@ const SENDERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time for logical consumers to confirm the end of the WAL. No member accepts writes meanwhile, and a consumer that is caught up
 /// needs milliseconds.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retransmissions in a row after which a consumer's host counts as lost. They take at least 6 s, so a candidate that has just responded
+/// keeps its connection.
+const LOST_HOST_RETRANSMISSIONS: u32 = 5;
 /// Maximum time without progress after the shutdown checkpoint. It is the default of `wal_sender_timeout`, so a standby that PostgreSQL
 /// would wait for gets the end of the WAL.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -214,6 +219,7 @@ impl Server {
         let has_ended = tokio::select! {
             has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => has_ended,
             () = stalled => false,
+            never = self.end_lost_consumers(identity, senders.as_ref()) => match never {},
         };
         if !has_ended {
             mode = self
@@ -267,6 +273,31 @@ impl Server {
         rows.iter()
             .filter_map(|row| Some((row.get(0)?.parse().ok()?, row.get(1).map(str::to_owned))))
             .collect()
+    }
+
+    /// Terminates the walsenders whose hosts were lost before the stop. With a full socket, they would delay the shutdown checkpoint.
+    async fn end_lost_consumers(
+        &self,
+        identity: PostmasterIdentity,
+        senders: Option<&Senders>,
+    ) -> Infallible {
+        let pids = Vec::from_iter(senders.into_iter().flat_map(Senders::keys).copied());
+        let is_lost = |pid: &i32| retransmits(*pid, LOST_HOST_RETRANSMISSIONS) == Some(true);
+        let search =
+            tokio::task::spawn_blocking(move || Vec::from_iter(pids.into_iter().filter(is_lost)));
+        let lost = search.await.unwrap_or_default();
+        if lost.is_empty() {
+            return std::future::pending().await;
+        }
+        tracing::info!("the shutdown does not wait for standbys whose hosts are lost");
+        // A walsender that blocks on its last message needs another signal.
+        loop {
+            let children = postmaster::children(identity.pid, &self.settings());
+            for (process, _) in children.into_iter().filter(|it| lost.contains(&it.0.pid)) {
+                let _ = postmaster::signal(process, Signal::TERM);
+            }
+            sleep(PROGRESS_INTERVAL).await;
+        }
     }
 
     /// Terminates the logical walsenders, and returns when the shutdown checkpoint is written. PostgreSQL writes it only after each logical
