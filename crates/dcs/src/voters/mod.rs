@@ -171,10 +171,13 @@ impl Seats {
     /// Returns the changes that need no operator. They undo no `store members` command, and wait while a voter is silent.
     pub fn unattended_changes(&self) -> Vec<VoteChange> {
         let chosen = self.choose();
+        // The third voter was lost before it got its vote.
+        let was_interrupted = self.voters().count() == 2
+            && self.0.iter().any(|it| !it.responds && !it.host.was_removed);
         let is_allowed = self
             .voters()
             .all(|it| it.responds && it.host.name.is_some())
-            && chosen.len() >= self.voters().count()
+            && (chosen.len() >= self.voters().count() || was_interrupted)
             && chosen
                 .iter()
                 .all(|it| it.state.is_some() || !it.host.was_removed);

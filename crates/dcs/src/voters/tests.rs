@@ -43,6 +43,8 @@ fn votes_are_odd_and_spread_over_sites() {
         ("VL . . .", "+1 +2", true),
         ("VU . .", "+1 +2", false),
         ("VL C .", "+1 +2", true),
+        ("VL V ?", "-1", true),
+        ("VL V ?R", "-1", false),
         ("V V R", "+2", false),
         ("V V R .", "+3", true),
         ("V V V? .", "", false),
