@@ -144,8 +144,8 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         false => "Now add other members with `store members add`: one member alone survives no failure.",
     })?;
     context.print(format!(
-        "A host that was given up joins the new store when it boots. It must then be able to reach {survivor}, or another host that knows \
-         of this recovery: without that, a majority of the old store revives it, with a second primary."
+        "A host that was given up joins the new store when it boots. It must then be able to reach {survivor}, or another host that is \
+         in the cluster now: without that, a majority of the old store revives it, with a second primary."
     ))
 }
 
