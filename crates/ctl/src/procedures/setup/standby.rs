@@ -80,6 +80,15 @@ impl Standby {
                 "the standby in {path} can join only while the cluster has a leader, and is not paused. `primacy list` on a member shows both"
             );
         }
+        let timeline = control
+            .checkpoint_timeline
+            .max(control.min_recovery_timeline);
+        let leaders = cluster.leader_member().and_then(|it| it.data.timeline);
+        if leaders.is_some() && timeline > leaders {
+            refuse!(
+                "{path} is not empty: its server has a later timeline than the leader, and may have commits of its own. Move it away if its data is not needed"
+            );
+        }
         if !["", "0"].contains(
             &setting(&settings, "recovery_min_apply_delay")
                 .await
@@ -119,6 +128,10 @@ impl Standby {
         progress.step(format!(
             "Taking over the standby in {}, without a new copy. It stops now, and its agent starts it with the leader's settings.",
             data.display()
+        ));
+        progress.step(format!(
+            "If the leader no longer has the WAL that it needs, it cannot stream, and may lack the cluster's roles. Then run `primacy reinit {} {}`.",
+            record.invitation.cluster.scope, record.name
         ));
         if !self.slot.is_empty() && self.slot != slot_name(&record.name) {
             progress.step(escape::line(&format!(
