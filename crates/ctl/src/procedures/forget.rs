@@ -6,7 +6,7 @@ use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use primacy_client::operations::overrides::{Overrides, Setting};
 use primacy_client::{Remote, Target, global_config};
-use primacy_model::{Cluster, Member, slot_name};
+use primacy_model::{Cluster, Member, ProblemKind, slot_name};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -58,6 +58,11 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let has_slot = cluster.absent_members().any(|it| it == slot);
     let has_seat = seats.0.iter().any(|it| it.leaves);
     if !has_slot && !has_seat {
+        // After a recovery with an empty store, the slots of lost members are unknown.
+        let problems = cluster.members.iter().flat_map(|it| &it.data.problems);
+        for problem in problems.filter(|it| it.is(ProblemKind::SlotUnknown)) {
+            context.warn(primacy_client::escape::line(&problem.text).to_string());
+        }
         context.print(format!(
             "Cluster {} retains no slot for {name}.",
             target.scope
