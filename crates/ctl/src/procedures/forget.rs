@@ -61,7 +61,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         // After a recovery with an empty store, the slots of lost members are unknown.
         let problems = cluster.members.iter().flat_map(|it| &it.data.problems);
         for problem in problems.filter(|it| it.is(ProblemKind::SlotUnknown)) {
-            context.warn(primacy_client::escape::line(&problem.text).to_string());
+            context.warn(primacy_client::escape::line(&problem.text));
         }
         context.print(format!(
             "Cluster {} retains no slot for {name}.",
