@@ -1,16 +1,17 @@
 //! Watches the store through another host: for commands, and for hosts without a vote, which receive no log.
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_net::Staggered;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::core::Core;
 use crate::handshake::Link;
 use crate::message::{Question, Reply, Request, Response};
-use crate::peers::{AskError, Peers};
+use crate::peers::{AskError, Lane, Peers};
 use crate::replica::Notice;
 use crate::routes::{Routes, combined};
 use crate::server::KEEPALIVE_INTERVAL;
@@ -18,13 +19,13 @@ use crate::server::KEEPALIVE_INTERVAL;
 /// Maximum time without a message before a watch tries another member.
 const SILENCE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(3);
 
-/// Time before a watch moves to another host. It limits the new connections if equally slow hosts take turns.
-const MOVE_DELAY: Duration = Duration::from_millis(100);
+/// Maximum time for the watched host to respond after another host has served a request. A wrong guess costs the watchers a read.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time between two attempts to start a watch.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Reports the changes below the prefix until the connection fails, or another host serves the requests. Begins with
+/// Reports the changes below the prefix until the connection fails, or the host is found silent. Begins with
 /// [`Notice::Replaced`], because earlier changes may have been missed.
 pub(crate) async fn follow<F: Future<Output = ()>>(
     routes: &Routes,
@@ -32,25 +33,47 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     prefix: &str,
     report: impl Fn(Notice) -> F,
 ) {
-    let mut serving = routes.serving.subscribe();
     let following = async {
         let hosts = routes.ordered(hosts);
         let attempts =
             Staggered::new((0..hosts.len()).map(|rank| open(&routes.peers, hosts[rank], prefix)));
         let mut link = attempts.first_success().await.map_err(combined)?;
+        let mut silence = pin!(until_silent(
+            routes,
+            link.member.clone().unwrap_or_default()
+        ));
         report(Notice::Replaced).await;
         loop {
-            if let Some(notice) = receive(&mut link).await? {
+            let notice = tokio::select! {
+                biased;
+                notice = receive(&mut link) => notice?,
+                () = &mut silence => return Ok::<(), AskError>(()),
+            };
+            if let Some(notice) = notice {
                 report(notice).await;
             }
         }
     };
-    tokio::select! {
-        Err::<Infallible, AskError>(error) = following => {
-            tracing::debug!("raft: watch of {prefix}: {error}");
-            sleep(RETRY_DELAY).await;
+    if let Err(error) = following.await {
+        tracing::debug!("raft: watch of {prefix}: {error}");
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Requests find a silent host long before a keepalive is missed.
+async fn until_silent(routes: &Routes, host: String) {
+    let mut serving = routes.serving.subscribe();
+    while serving.changed().await.is_ok() {
+        let is_passed_over = *serving.borrow() != host;
+        let probe = routes.peers.ask(
+            &host,
+            Lane::Calls,
+            &Request::Probe,
+            Instant::now() + PROBE_TIMEOUT,
+        );
+        if is_passed_over && probe.await.is_err() {
+            return;
         }
-        _ = serving.changed() => sleep(MOVE_DELAY).await,
     }
 }
 
