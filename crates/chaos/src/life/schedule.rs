@@ -57,7 +57,7 @@ const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Return, "return", 16),
 ];
 
-/// A role repeats a step better than a host does, because timing decides who leads.
+/// A role repeats a step better than a host does, because timing decides which member is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Leader,

@@ -172,7 +172,7 @@ impl Life {
                 self.nodes.push(node);
                 continue;
             }
-            // Its successor has its name, so it must stay out until somebody notices it.
+            // Its successor has its name, so it must stay out until the operator notices it.
             sleep(TEMPTATION_DELAY).await;
             self.hosts.cut_power(&[node.host]).await?;
             self.hosts.discard(node.host).await?;
