@@ -79,6 +79,8 @@ pub struct Ctl {
     pub authentication: Option<BasicAuth>,
     /// Do not check certificates.
     pub insecure: bool,
+    /// Exit code 0 of `primacy` means that the requested state holds.
+    pub strict_exit_codes: bool,
     /// CA certificate for verifying members. The default is `restapi.cafile`.
     pub cacert: Option<String>,
     /// Client certificate.
@@ -208,6 +210,7 @@ impl Ctl {
         Ok(Ctl {
             authentication,
             insecure: section.bool("insecure")?,
+            strict_exit_codes: section.bool("strict_exit_codes")?,
             cacert,
             certfile: section.text("certfile")?,
             keyfile: section.text("keyfile")?,

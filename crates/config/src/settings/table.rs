@@ -501,6 +501,16 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "Exit codes",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("ctl", "CTL_")],
+        settings: settings! {
+            "strict_exit_codes" Bool, Is("false"), Live, Env =>
+                "A command of `primacy` exits with 0 only if the requested state holds, as with `--strict-exit-codes`. `patronictl` ignores this setting.";
+        },
+    },
+    Group {
         title: "Log",
         layer: Member,
         origin: Patroni,
