@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """`apt`, `dpkg`, `systemctl`, and `poweroff` on the hosts of scripts/manual.py."""
 
+import contextlib
 import os
 import pwd
 import shlex
@@ -72,9 +73,16 @@ def start(unit):
     for word in shlex.split(unit_settings["ExecStart"][0]):
         words += shlex.split(environment.get(word[1:], "")) if word.startswith("$") else [word]
     command = ["setpriv", "--reuid", user, "--regid", user, "--init-groups", *words]
+    # Containers often may not raise the limit itself.
+    nice = unit_settings.get("LimitNICE")
+    if nice:
+        command = ["nice", "-n", str(int(nice[0]) - os.nice(0)), *command]
     log = open(f"/var/log/{unit}.log", "ab")
     process = subprocess.Popen(command, cwd="/", env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     Path(f"/run/{unit}.pid").write_text(str(process.pid))
+    if nice:
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{process.pid}/autogroup").write_text(nice[0])
 
 
 def running(unit):

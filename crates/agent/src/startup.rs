@@ -61,6 +61,11 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let config = configuration.effective().local.clone();
     watchdog::check(&config.watchdog)?;
     let logging = Logging::install(&config.log, umask)?;
+    if let Err(error) = primacy_postgres::raise_priority() {
+        tracing::info!(
+            "the agent has no priority over queries: {error}. LimitNICE=-15 in its unit permits that"
+        );
+    }
     for warning in &configuration.effective().warnings {
         tracing::warn!("{warning}");
     }

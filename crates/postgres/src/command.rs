@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use crate::{Settings, postmaster};
+use crate::{Settings, postmaster, priority};
 
 /// Maximum time for a program to exit after SIGTERM.
 const TERM_GRACE: Duration = Duration::from_secs(3);
@@ -311,7 +311,7 @@ async fn spawn_as<T: Send + 'static>(
     mut command: Command,
     wrap: impl FnOnce(Child) -> T + Send + 'static,
 ) -> std::io::Result<T> {
-    let spawned = tokio::task::spawn_blocking(move || command.spawn().map(wrap));
+    let spawned = tokio::task::spawn_blocking(move || priority::spawn(&mut command).map(wrap));
     spawned
         .await
         .unwrap_or_else(|error| Err(std::io::Error::other(error)))

@@ -255,7 +255,7 @@ fn start_relay(command: &[&str]) -> io::Result<(Output, Stdio)> {
         }
     }
     // The agent does not wait for the relay, which outlives the server.
-    let mut relay = process.spawn()?;
+    let mut relay = crate::priority::spawn(&mut process)?;
     let (sender, receiver) = watch::channel(Vec::new());
     if let Some(mut copy) = relay.stdout.take() {
         tokio::spawn(async move {

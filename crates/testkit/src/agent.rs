@@ -129,8 +129,16 @@ impl Agent {
             .stdin(std::process::Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        let child = command
-            .spawn()
+        // Primacy gets the priority that its unit permits, if the test may grant it. The child inherits it from the thread.
+        let is_primacy = self.command.arguments == ["agent"];
+        let starter = std::thread::spawn(move || {
+            if is_primacy {
+                let _ = rustix::process::setpriority_process(None, -15);
+            }
+            command.spawn()
+        });
+        let child = (starter.join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             .with_context(|| format!("cannot run {}", self.command.program.display()))?;
         self.process = Some(child);
         Ok(())
