@@ -191,7 +191,7 @@ rules! {
     RacePaused = "race.paused" {
         condition: "In a paused cluster, replicas do not race for the leader lock.",
         reason: "A pause turns automatic failover off.",
-        remedy: "Run `primacy resume`, or choose a new leader with `primacy failover --candidate MEMBER`.",
+        remedy: "If `primacy list` names an operation, finish it. Otherwise run `primacy resume`, or choose a new leader with `primacy failover --candidate MEMBER`.",
     }
     RaceNofailover = "race.nofailover" {
         condition: "A member with the `nofailover` tag does not race for the leader lock.",
@@ -465,7 +465,7 @@ rules! {
     LeaderPaused = "leader.paused" {
         condition: "In a paused cluster, a lock owner that is not a primary releases the lock, unless an operator chose it.",
         reason: "Nothing is promoted automatically during a pause.",
-        remedy: "Run `primacy resume`, or choose a new leader with `primacy failover --candidate MEMBER`.",
+        remedy: "If `primacy list` names an operation, finish it. Otherwise run `primacy resume`, or choose a new leader with `primacy failover --candidate MEMBER`.",
     }
     LeaderPromotionWithoutLock = "leader.promotion-without-lock" {
         condition: "A server that is being promoted without the leader lock is stopped, even in a paused cluster.",
@@ -922,7 +922,7 @@ rules! {
     PauseStopped = "pause.stopped" {
         condition: "In a paused cluster, a stopped PostgreSQL server stays stopped and gives up the leader lock.",
         reason: "A pause leaves PostgreSQL as the operator set it up.",
-        remedy: "Start the server by hand, or run `primacy resume`.",
+        remedy: "If `primacy list` names an operation, finish it. Otherwise start the server by hand, or run `primacy resume`.",
     }
     PauseStoppedByAgent = "pause.stopped-by-agent" {
         condition: "In a paused cluster, a server that the agent stopped itself is started again.",
