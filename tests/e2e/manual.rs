@@ -99,6 +99,11 @@ async fn restores_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn abandoned_operations_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/abandoned.md"], false).await
+}
+
+#[tokio::test]
 async fn restores_on_several_disks_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/layouts.md"], false).await
 }

@@ -46,6 +46,26 @@ refused() {
     prints "$1" echo "$output"
 }
 
+# stays_paused PATTERN HOST: each way to end the pause is refused with this text.
+stays_paused() {
+    local method
+    refused "$1" ssh "$2" primacy resume
+    refused "$1" ssh "$2" primacy edit-config --force -s pause=null
+    for method in PATCH PUT; do
+        prints "$1.* 409$" ssh "$2" "curl -sk --cert /etc/primacy/tls/host.pem -w ' %{http_code}' -X $method -d @- https://${ADDRESS[$2]}:8008/config" <<< '{"pause": false}'
+    done
+}
+
+# owned_by COMMAND HOST: the commands name this operation, and do not advise `resume`.
+owned_by() {
+    local command
+    for command in list check why; do
+        prints "primacy $1. is not complete" ssh "$2" primacy $command
+        [[ $(ssh "$2" primacy $command) != *'primacy resume'* ]] || fail "$command advises resume"
+    done
+    refused "primacy $1. is not complete" ssh "$2" primacy restart shop --rolling --force
+}
+
 # stutter COMMAND...: kills the command later each time, until it ends by itself.
 stutter() {
     local ms=10 code

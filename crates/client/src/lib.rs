@@ -7,6 +7,7 @@ mod error;
 pub mod escape;
 pub mod history;
 pub mod http;
+pub mod long_operation;
 pub mod members;
 pub mod observe;
 pub mod operations;

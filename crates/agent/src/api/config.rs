@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use primacy_client::long_operation::{RequiredLeader, review_edit};
 use primacy_config::problems::of_edit;
 use primacy_config::scalar::{patch, same};
 use primacy_config::{GlobalConfig, Warning};
 use primacy_dcs::{Expected, Outcome, StoreError};
-use primacy_model::Version;
+use primacy_model::{Cluster, Version};
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use super::Api;
 use super::answer::{Answer, ErrorPage};
+use crate::peers::{ASK_TIMEOUT, route};
 use crate::request::Request;
 
 /// Maximum time to wait until the HA loop has read a written configuration, so that a following GET shows it. The request succeeds even
@@ -20,12 +23,14 @@ const READ_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 impl Api {
     /// Merges the body into the stored configuration.
     pub(super) async fn patch_config(&self, changes: Map<String, Value>) -> Result<Answer, Answer> {
-        let Some(stored) = self.read_cluster().await?.config else {
+        let cluster = self.read_cluster().await?;
+        let Some(stored) = &cluster.config else {
             return Err(Answer::Page(ErrorPage::Unavailable));
         };
         self.refuse_unusable(&changes)?;
         let mut config = stored.value.clone();
         if patch(&mut config, &changes) {
+            self.guard_pause(&cluster, &mut config).await?;
             self.warn_of_unusable_values(&stored.value, &config);
             let expected = Expected::Version(stored.version);
             match self
@@ -49,13 +54,14 @@ impl Api {
     }
 
     /// Replaces the stored configuration.
-    pub(super) async fn put_config(&self, config: Map<String, Value>) -> Result<Answer, Answer> {
+    pub(super) async fn put_config(
+        &self,
+        mut config: Map<String, Value>,
+    ) -> Result<Answer, Answer> {
         self.refuse_unusable(&config)?;
-        let stored = self
-            .read_cluster()
-            .await?
-            .config
-            .map(|stored| Value::Object(stored.value));
+        let cluster = self.read_cluster().await?;
+        self.guard_pause(&cluster, &mut config).await?;
+        let stored = cluster.config.map(|stored| Value::Object(stored.value));
         let config = Value::Object(config);
         if let Value::Object(object) = &config
             && stored.as_ref().is_none_or(|stored| !same(&config, stored))
@@ -77,6 +83,25 @@ impl Api {
             }
         }
         Ok(Answer::json(200, config))
+    }
+
+    /// Refuses the end of a pause that must last. See [`review_edit`].
+    async fn guard_pause(
+        &self,
+        cluster: &Cluster,
+        edited: &mut Map<String, Value>,
+    ) -> Result<(), Answer> {
+        let refused = |reason: String| Answer::text(409, format!("{reason}. Nothing was changed"));
+        let Some(RequiredLeader { member, refusal }) =
+            review_edit(cluster, edited).map_err(refused)?
+        else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + ASK_TIMEOUT;
+        match member.data.api_url.and_then(|it| route(&it, "liveness")) {
+            Some(url) if self.peers().get(&url, deadline).await.is_ok() => Ok(()),
+            _ => Err(refused(refusal)),
+        }
     }
 
     /// Refuses values with which the members would ignore the whole configuration. Only the request is judged, so that a bad stored

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use primacy_client::long_operation::Kind;
+use primacy_client::operations::claim;
 use primacy_dcs::{Expected, Outcome};
 use primacy_model::{Cluster, UpgradePhase};
 use serde_json::{Map, Value, json};
@@ -37,6 +39,9 @@ impl Api {
         if report.is_refused() {
             return Err(Answer::json(412, json!(report)));
         }
+        // The checks take seconds, in which another operation may have begun.
+        claim::require_free(&self.read_cluster().await?, Kind::Upgrade, "")
+            .map_err(|reason| Answer::text(409, reason.to_string()))?;
         let write = (self.store).write_upgrade(&record, expected, self.store_deadline());
         match write.await {
             Ok(Outcome::Done(_)) => {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
+use primacy_client::long_operation::{Kind, obstacle};
 use primacy_config::scalar::patch;
 use primacy_config::{Effective, GlobalConfig, SynchronousMode};
 use primacy_model::{Cluster, ReplicationState, State, UPGRADE_FORMAT, slot_name};
@@ -119,7 +121,9 @@ fn of_cluster(cluster: &Cluster, global: &GlobalConfig, order: &Order) -> Vec<Fi
         let remedy = "Upgrade the primary cluster, then copy it again";
         refuse("a standby cluster cannot be upgraded", remedy);
     }
-    if global.pause {
+    if let Some(operation) = obstacle(cluster, Kind::Upgrade, "", Timestamp::now()) {
+        refuse("another operation owns the cluster", &operation.refusal());
+    } else if global.pause {
         refuse("the cluster is paused", "Run `primacy resume`");
     }
     if cluster.leader_member().is_none() {

@@ -11,7 +11,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::global_config;
-use crate::operations::pause::{is_for_restore, rekeyed_leader};
+use crate::long_operation::LongOperation;
+use crate::operations::pause::rekeyed_leader;
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
 const REPAIR_ROUTER: &str =
@@ -123,8 +124,8 @@ impl fmt::Display for Incident {
 fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> {
     let global = global_config(cluster);
     let is_requested = cluster.failover.as_ref().is_some_and(|it| !matches!(it.scheduled_at, Some(ScheduledAt::At { timestamp, .. }) if timestamp > jiff::Timestamp::now()));
-    let wait = if is_for_restore(cluster) {
-        "A restore has paused the cluster. If its command has ended, repeat it on that host, or run `primacy restore --abort` there."
+    let wait = if let Some(operation) = LongOperation::pausing(cluster) {
+        operation.kind.remedy()
     } else if global.pause {
         "The cluster is paused: `primacy resume` lets the agents act."
     } else {

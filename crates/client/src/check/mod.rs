@@ -34,6 +34,7 @@ use primacy_model::{
 use serde_json::Value;
 
 use crate::http::RequestError;
+use crate::long_operation::{Kind, LongOperation};
 use crate::operations::overrides::leftovers;
 pub use change::settle_time;
 pub use incident::{Incident, Writes};
@@ -181,6 +182,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
         doubt: None,
         incident: facts.incident(),
+        operation: LongOperation::of(cluster, facts.now),
         is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
         backups: facts.backups(),
         advice: cluster.triage(
@@ -523,10 +525,10 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         let Self {
             cluster, global, ..
         } = self;
-        if crate::operations::pause::is_for_restore(cluster) {
-            return Failover::Fails(
-                "`primacy restore --replace` is not complete; if it was interrupted, repeat it on its host".into(),
-            );
+        if let Some(operation) = LongOperation::pausing(cluster)
+            && (operation.kind == Kind::Restore || !is_switchover)
+        {
+            return Failover::Fails(operation.advice());
         }
         let Some(leader) = cluster.leader_name() else {
             return Failover::Fails(

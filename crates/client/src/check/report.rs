@@ -13,10 +13,12 @@ use super::prospects::Prospect;
 use super::sites::SiteLine;
 use super::{Incident, causes, problem_lines, router_advice, router_line};
 use crate::escape;
+use crate::long_operation::LongOperation;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Report {
     pub incident: Option<Incident>,
+    pub operation: Option<LongOperation>,
     pub failover: Failover,
     /// The leader is too new for a fast failover.
     pub is_leader_new: bool,
@@ -137,6 +139,7 @@ impl Report {
             incident: None,
             is_leader_new: false,
             doubt: None,
+            operation: None,
             is_switchover: false,
             awaits_repair: false,
             blocks_commits: false,
@@ -305,7 +308,14 @@ impl Report {
             .incident
             .iter()
             .map(ToString::to_string)
-            .chain([self.sentence()]);
+            .chain([self.sentence()])
+            // The sentence names an operation that holds the pause.
+            .chain(
+                self.operation
+                    .iter()
+                    .filter(|it| !it.kind.pauses())
+                    .map(|it| format!("{it}.")),
+            );
         let mut text = String::from_iter(first.map(|it| escape::line(&it) + "\n")) + &self.notes();
         text.extend(self.backups.lines().into_iter().map(|it| it + "\n"));
         let problems = [&self.problems[..], &self.advice].concat();
@@ -365,6 +375,7 @@ impl Report {
             "incident": incident, "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
             "sites": (self.works() == Some(true)).then_some(&self.sites),
             "routers": self.routers,
+            "operation": self.operation.as_ref().map(|it| it.kind),
             "advice": self.advice,
             "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },
             "restorable": match &self.backups { Backups::Last { periods, .. } => Some(periods), _ => None },

@@ -1,6 +1,7 @@
 //! The changes that the commands, `top`, and the console make. Each returns its result as data, and prints nothing.
 
 mod action;
+pub mod claim;
 pub mod config;
 pub mod failover;
 pub mod overrides;

@@ -1,24 +1,23 @@
 //! Pauses or resumes a cluster.
 
-use primacy_model::{Cluster, Member, MemberData, MemberName, ProblemKind, Role, Version};
+use primacy_config::{Map, scalar};
+use primacy_model::{Cluster, Member, MemberData, MemberName, Version};
 use primacy_net::Method;
 use serde_json::{Value, json};
 
 use super::{Outcome, Status};
 use crate::Remote;
 use crate::http::REQUEST_TIMEOUT;
+use crate::long_operation::{RequiredLeader, review_edit};
 
-/// The key of the configuration in which `rekey` records the leader, until the pause ends. Agents ignore it.
-const REKEY: &str = "x-primacy-rekey";
+/// The key of the configuration in which `rekey` records the leader, until the pause ends.
+pub(crate) const REKEY: &str = "x-primacy-rekey";
 
 pub async fn set(remote: &Remote, cluster: &Cluster, member: &Member, is_paused: bool) -> Outcome {
-    if !is_paused && let Err(reason) = require_resumable(remote, cluster).await {
-        return Outcome::new(Status::Refused, reason);
-    }
-    let mut patch = json!({"pause": is_paused.then_some(true)});
-    if !is_paused && rekeyed_leader(cluster).is_some() {
-        patch[REKEY] = Value::Null;
-    }
+    let patch = match patch_for(remote, cluster, is_paused).await {
+        Ok(patch) => patch,
+        Err(reason) => return Outcome::new(Status::Refused, reason),
+    };
     match Outcome::of(
         remote
             .members
@@ -43,16 +42,31 @@ pub async fn set(remote: &Remote, cluster: &Cluster, member: &Member, is_paused:
     }
 }
 
-/// Returns a primary that runs with other files, while the leader lock is free. Its agent cannot log in, or it would have taken the lock.
-fn foreign_primary(cluster: &Cluster) -> Option<&Member> {
-    cluster.members.iter().find(|Member { data, .. }| {
-        cluster.is_unlocked()
-            && data.role != Some(Role::Replica)
-            && data
-                .problems
-                .iter()
-                .any(|it| it.is(ProblemKind::OtherFiles))
-    })
+/// The command reviews its own change, because Patroni and earlier releases accept any.
+async fn patch_for(remote: &Remote, cluster: &Cluster, is_paused: bool) -> Result<Value, String> {
+    let stored = cluster
+        .config
+        .clone()
+        .map(|it| it.value)
+        .unwrap_or_default();
+    let mut edited = stored.clone();
+    edited.insert("pause".into(), is_paused.into());
+    let mut patch = scalar::difference(&stored, &reviewed(remote, cluster, edited).await?);
+    patch.insert("pause".into(), is_paused.then_some(true).into());
+    Ok(patch.into())
+}
+
+/// Returns the configuration to store, or fails if it ends a pause that must last.
+pub(super) async fn reviewed(
+    remote: &Remote,
+    cluster: &Cluster,
+    mut edited: Map,
+) -> Result<Map, String> {
+    if let Some(RequiredLeader { member, refusal }) = review_edit(cluster, &mut edited)? {
+        let response = remote.get(&member, "liveness", REQUEST_TIMEOUT).await;
+        response.or(Err(refusal))?;
+    }
+    Ok(edited)
 }
 
 /// Returns the patch that records the leader at the beginning of a change of keys.
@@ -79,28 +93,9 @@ pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
     })
 }
 
-/// Fails while the leader lacks the new keys. It would not learn of the end of the pause, and would stay a primary beside the next one.
-/// Also fails while a standby would replace a primary that has committed without it.
+/// Fails while the pause must last.
 pub async fn require_resumable(remote: &Remote, cluster: &Cluster) -> Result<(), String> {
-    if let Some(Member { name, .. }) = foreign_primary(cluster) {
-        return Err(format!(
-            "another program has started the primary {name} with other configuration files, and no member leads. \
-             A standby would take over without its latest commits. Run `primacy restart` for {name} first"
-        ));
-    }
-    // Only an operator chooses another leader in a pause.
-    let former =
-        rekeyed_leader(cluster).filter(|it| cluster.is_unlocked() || cluster.is_led_by(&it.name));
-    let Some(former) = former else {
-        return Ok(());
-    };
-    let name = &former.name;
-    (remote.get(&former, "liveness", REQUEST_TIMEOUT).await.map(drop)).map_err(|_| {
-        format!(
-            "{name} led before `primacy rekey`, and does not respond with the new keys. It may still accept writes. Run `join --rekey` for it. \
-             If it is lost, make sure that its PostgreSQL has stopped, and run `primacy failover` first"
-        )
-    })
+    patch_for(remote, cluster, false).await.map(drop)
 }
 
 /// Returns the members whose agents have not published the pause. A key without a lease is a copy from another store, and has no agent.
@@ -113,7 +108,7 @@ pub fn unaware(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {
 
 /// Returns whether `restore --replace` holds the pause. Its end would let the members continue with the discarded data.
 ///
-/// The setting stays if an operator has given the restore up by `resume`, but the members have then passed its timeline.
+/// The setting stays if the `resume` of an earlier release has given the restore up, but the members have then passed its timeline.
 pub fn is_for_restore(cluster: &Cluster) -> bool {
     let global = crate::global_config(cluster);
     let lowest = cluster

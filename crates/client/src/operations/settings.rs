@@ -6,7 +6,7 @@ use primacy_dcs::StoreError;
 use primacy_model::{Cluster, Problem, Version, chain};
 use serde_json::json;
 
-use super::{Outcome, Status, config};
+use super::{Outcome, Status, config, pause};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use crate::{Error, Remote, Target};
 
@@ -18,7 +18,7 @@ pub async fn review(
     stored: &Map,
     edited: &Map,
 ) -> Result<Vec<String>, Error> {
-    refuse_during_upgrade(cluster)?;
+    permitted(remote, cluster, edited).await?;
     let warnings = problems::of_edit(&target.scope, stored, edited, remote.limits)
         .map_err(|error| Error::refused(format!("{error}. Nothing was changed")))?;
     let mut warnings = Vec::from_iter(warnings.iter().map(ToString::to_string));
@@ -36,16 +36,14 @@ pub async fn review(
 
 /// Replaces the configuration if it still has this version.
 pub async fn store(remote: &Remote, target: &Target, edited: &Map, version: Version) -> Outcome {
-    // An upgrade may have begun while the operator edited or read.
-    if let Err(failure) = remote
-        .read(target)
-        .await
-        .and_then(|it| refuse_during_upgrade(&it))
-    {
-        return Outcome::new(Status::Refused, failure);
-    }
+    // An operation may have begun while the operator edited or read.
+    let edited = async { permitted(remote, &remote.read(target).await?, edited).await };
+    let edited = match edited.await {
+        Ok(edited) => edited,
+        Err(failure) => return Outcome::new(Status::Refused, failure),
+    };
     // A repetition could not tell its own first attempt from another client's change.
-    match config::replace_once(remote, target, edited, version).await {
+    match config::replace_once(remote, target, &edited, version).await {
         Ok(true) => Outcome::new(Status::Done, "Configuration changed"),
         Ok(false) => Outcome::new(
             Status::Refused,
@@ -54,6 +52,13 @@ pub async fn store(remote: &Remote, target: &Target, edited: &Map, version: Vers
         Err(error @ StoreError::Unknown { .. }) => Outcome::new(Status::Unknown, chain(&error)),
         Err(error) => Outcome::new(Status::Refused, chain(&error)),
     }
+}
+
+/// Returns the configuration to store, unless a long operation forbids the edit.
+async fn permitted(remote: &Remote, cluster: &Cluster, edited: &Map) -> Result<Map, Error> {
+    refuse_during_upgrade(cluster)?;
+    let reviewed = pause::reviewed(remote, cluster, edited.clone()).await;
+    reviewed.map_err(|reason| Error::refused(format!("{reason}. Nothing was changed")))
 }
 
 pub fn refuse_during_upgrade(cluster: &Cluster) -> Result<(), Error> {

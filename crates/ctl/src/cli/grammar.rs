@@ -263,6 +263,9 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
                     .args(configuration_options()),
+                Program::Primacy if *name == "resume" => command
+                    .arg(option("abandon", None, "Give up this long operation, such as restore, after the loss of its host").value_name("OPERATION"))
+                    .args(configuration_options()),
                 Program::Primacy if *name == "switchover" => command
                     .arg(flag(
                         "make-synchronous",

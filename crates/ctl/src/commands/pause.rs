@@ -1,16 +1,21 @@
+use primacy_client::long_operation::pause_advice;
+use primacy_client::operations::claim;
 use primacy_client::operations::pause::require_resumable;
-use primacy_client::{Remote, global_config};
+use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationState};
 
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::procedures::pause::set;
+use crate::procedures::pause::{set, wait_for};
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
     let remote = context.connect()?;
+    if !pause && let Some(name) = context.options.text("abandon").map(String::from) {
+        return abandon(context, &remote, &target, &name).await;
+    }
     let cluster = remote.read(&target).await?;
     match (global_config(&cluster).pause, pause) {
         (true, true) => refuse!("Cluster is already paused"),
@@ -27,6 +32,28 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     let wait = context.options.is_set("wait");
     set(context, &remote, &target, &cluster, pause, wait).await?;
     Ok(())
+}
+
+async fn abandon(
+    context: &mut Context,
+    remote: &Remote,
+    target: &Target,
+    name: &str,
+) -> Result<(), Failure> {
+    claim::abandon(remote, target, name).await?;
+    let cluster = remote.read(target).await?;
+    if global_config(&cluster).pause {
+        let advice = pause_advice(&cluster);
+        return context.print(format!(
+            "The operation is abandoned, but the pause has another cause. {advice}."
+        ));
+    }
+    if context.options.is_set("wait")
+        && let Some(late) = wait_for(remote, target, &cluster, false).await?
+    {
+        context.warn(late);
+    }
+    context.print("The operation is abandoned, and automatic failover is on.")
 }
 
 /// Warns if the cluster cannot spare a host. Operators pause it in order to stop one.

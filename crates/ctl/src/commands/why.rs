@@ -5,6 +5,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_client::check::Incident;
 use primacy_client::escape;
 use primacy_client::history::{LeaderChange, MemberJournal, align, span, summary, time};
+use primacy_client::long_operation::LongOperation;
 use primacy_client::observe::facts::incident;
 use primacy_client::observe::journals::journal_of;
 use primacy_model::{Cluster, JournalRecord, Member};
@@ -69,7 +70,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let present = cluster
         .as_ref()
         .filter(|_| changes.last() == newest.as_ref() && earlier.is_none());
-    let changes = introduce(incident.as_ref(), earlier)
+    let operation = (cluster.as_ref().filter(|_| until.is_none()))
+        .and_then(|it| LongOperation::of(it, Timestamp::now()));
+    let changes = introduce(incident.as_ref(), operation, earlier)
         + &describe(&changes, present, &zone)
         + &String::from_iter(clocks.iter().map(|it| format!("{it}\n\n")));
     let whole = merged.clone().between(since, until, usize::MAX);
@@ -102,12 +105,17 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     context.console.write(&text)
 }
 
-/// Returns the first line of `check`, and separates it from an `earlier` change.
-fn introduce(incident: Option<&Incident>, earlier: Option<&LeaderChange>) -> String {
+/// Returns the first line of `check` and the long operation, and separates them from an `earlier` change.
+fn introduce(
+    incident: Option<&Incident>,
+    operation: Option<LongOperation>,
+    earlier: Option<&LeaderChange>,
+) -> String {
     let age = earlier.map(|it| span(Timestamp::now().duration_since(it.ended())));
     let age = age.map(|it| format!("The last change of leader was {it} ago:\n"));
     let first = incident.map(|it| format!("{}\n\n", escape::line(&it.to_string())));
-    first.into_iter().chain(age).collect()
+    let operation = operation.map(|it| format!("{}.\n\n", escape::line(&it.to_string())));
+    first.into_iter().chain(operation).chain(age).collect()
 }
 
 /// Returns five lines for the last change of leader, and one for each change.

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use itertools::Itertools;
-use primacy_client::operations::Status;
-use primacy_client::operations::pause::unaware;
+use primacy_client::long_operation::Kind::StoreMigration;
+use primacy_client::operations::pause::{require_resumable, unaware};
+use primacy_client::operations::{Status, claim};
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_dcs::{ClusterStore, Migration, Obstacle, Progress};
 use primacy_model::{Cluster, Initialize, MemberName};
 use tokio::time::{Instant, sleep};
 
+use super::claim::{host, require_free};
 use super::pause;
 use crate::Failure;
 use crate::context::Context;
@@ -90,6 +92,7 @@ impl Move {
         let reserved = format!("moving-from-{}", self.old.store.kind());
         let is_begun = is_closed || new.leader_name().is_some_and(|it| **it == *reserved);
         let is_paused = is_closed || global_config(&old).pause;
+        require_free(if is_closed { &new } else { &old }, StoreMigration)?;
         context.show_members(&self.target, &old)?;
         if !is_begun {
             self.check(&old, &new).await?;
@@ -112,13 +115,9 @@ impl Move {
             if !context.confirmed(question).await? {
                 return Err(Failure::Aborted);
             }
-            if pause::set(context, &self.old, &self.target, &old, true, false).await?
-                == Status::Refused
-            {
-                refuse!("the cluster was not paused. Correct that, and run this command again");
-            }
         }
         if !is_closed {
+            claim::take(&self.old, &self.target, StoreMigration, &host()).await?;
             self.wait_paused(&old).await?;
         }
         self.move_leader(context).await?;
@@ -271,6 +270,8 @@ impl Move {
         if !global_config(&now).pause {
             return Ok(());
         }
+        // Every agent that still runs uses the new store, so the pause is a plain one from here on.
+        claim::release(&self.new, &self.target, |it| it.kind == StoreMigration).await?;
         let leader = now.leader.as_ref().map(|leader| &leader.name);
         if leader.and_then(|leader| now.member(leader)).is_none() {
             refuse!(
@@ -285,6 +286,11 @@ impl Move {
             return context
                 .print("The cluster is still paused. Run `resume` with the new configuration.");
         }
+        let now = self.new.read(&self.target).await?;
+        require_free(&now, StoreMigration)?;
+        require_resumable(&self.new, &now)
+            .await
+            .map_err(Failure::Refused)?;
         match pause::set(context, &self.new, &self.target, &now, false, false).await? {
             Status::Done => Ok(()),
             _ => refuse!(

@@ -1,6 +1,7 @@
 //! Work that takes several steps, and what it shares with the simple commands. No module here imports a command.
 
 pub(crate) mod backup;
+mod claim;
 pub(crate) mod drill;
 pub(crate) mod forget;
 pub(crate) mod migrate;

@@ -54,7 +54,7 @@ pub(crate) async fn set(
 
 /// Waits until every member publishes the pause state. After a timeout, it returns a message about members that updated their keys without
 /// that state.
-async fn wait_for(
+pub(crate) async fn wait_for(
     remote: &Remote,
     target: &Target,
     before: &Cluster,

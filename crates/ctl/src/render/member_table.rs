@@ -1,5 +1,7 @@
 use itertools::Itertools;
 use primacy_client::Target;
+use primacy_client::escape;
+use primacy_client::long_operation::{Kind, LongOperation};
 use primacy_config::yaml;
 use primacy_model::{Cluster, Initialize, Problem, ProblemKind, cluster_document};
 use serde_json::{Map, Value, json};
@@ -84,6 +86,10 @@ fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let mut document = cluster_document(cluster, scope);
     // `--site` may have omitted the leader from the members.
     document.extend((!cluster.is_unlocked()).then(|| ("has_leader".into(), json!(true))));
+    // An upgrade has a line of its own.
+    let operation =
+        LongOperation::of(cluster, jiff::Timestamp::now()).filter(|it| it.kind != Kind::Upgrade);
+    document.extend(operation.map(|it| ("operation".into(), json!(it.to_string()))));
     let listed = document.get_mut("members").and_then(Value::as_array_mut);
     for listed in listed.into_iter().flatten() {
         let member = cluster.members.iter().find(|it| listed["name"] == *it.name);
@@ -115,6 +121,9 @@ fn footer(document: &Map<String, Value>) -> String {
     let mut text = String::new();
     if document.contains_key("pause") {
         text.push_str(" Maintenance mode: on\n");
+    }
+    if let Some(operation) = document.get("operation").and_then(Value::as_str) {
+        text.push_str(&format!(" {}\n", escape::line(operation)));
     }
     if let Some(upgrade) = document.get("upgrade") {
         let (from, to) = (&upgrade["from"], &upgrade["to"]);

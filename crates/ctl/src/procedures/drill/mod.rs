@@ -15,6 +15,7 @@ mod state;
 mod window;
 
 use jiff::Timestamp;
+use primacy_client::long_operation::Kind;
 use primacy_client::operations::overrides::Overrides;
 use primacy_client::{Remote, Target};
 
@@ -24,6 +25,7 @@ use self::options::DrillOptions;
 use self::plan::Plan;
 use self::rehearsal::Rehearsal;
 use self::report::{Report, Verdict};
+use super::claim;
 use crate::Failure;
 use crate::console::ErrorStream;
 use crate::context::Context;
@@ -69,6 +71,7 @@ async fn rehearse(
     if !options.wait {
         options.require_window().map_err(Failure::Refused)?;
     }
+    claim::require_free(&remote.read(target).await?, Kind::Drill)?;
     let plan = Plan::new(remote, target, options, report).await?;
     let database = Database::new(context, options, &plan.cluster);
     database.test(options).await.map_err(Failure::Refused)?;
@@ -88,19 +91,22 @@ async fn rehearse(
     options.require_window().map_err(Failure::Refused)?;
 
     let interrupt = Interrupt::listen(&context.console)?;
-    database.create_table().await.map_err(Failure::Refused)?;
-    report.started_at = Timestamp::now();
-    let rehearsal = Rehearsal {
-        remote,
-        target,
-        options,
-        plan: &plan,
-        interrupt,
-        client: client::Client::start(database),
-        overrides: Overrides::new(remote, target),
-        progress: ErrorStream::of(&context.console),
-        report,
-    };
-    rehearsal.run().await;
-    Ok(())
+    let work = Box::pin(async {
+        database.create_table().await.map_err(Failure::Refused)?;
+        report.started_at = Timestamp::now();
+        let rehearsal = Rehearsal {
+            remote,
+            target,
+            options,
+            plan: &plan,
+            interrupt,
+            client: client::Client::start(database),
+            overrides: Overrides::new(remote, target),
+            progress: ErrorStream::of(&context.console),
+            report,
+        };
+        rehearsal.run().await;
+        Ok(())
+    });
+    claim::during(context, remote, target, Kind::Drill, work).await?
 }

@@ -10,6 +10,7 @@ pub(crate) mod upstreams;
 
 use std::time::Duration;
 
+use primacy_client::long_operation::Kind;
 use primacy_client::operations::config::{self, IfUnchanged, WRITE_ATTEMPTS};
 use primacy_client::{Remote, Target};
 use primacy_config::Map;
@@ -17,7 +18,9 @@ use primacy_dcs::StoreError;
 use primacy_model::Version;
 
 use self::snapshot::Snapshot;
+use super::claim;
 use super::steps::{report, wait_for};
+use crate::Failure;
 
 /// Maximum time until a cluster is fit for the first step. It covers the step that an interrupted run has left in progress.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +34,12 @@ struct Site {
 }
 
 impl Site {
+    /// Fails if another operation owns the cluster. The command's own checks report a store that does not respond.
+    async fn require_free(&self, kind: Kind) -> Result<(), Failure> {
+        let cluster = self.remote.read(&self.target).await;
+        cluster.map_or(Ok(()), |it| claim::require_free(&it, kind))
+    }
+
     async fn replace_config(&self, config: &Map, version: Version) -> Result<bool, StoreError> {
         config::replace(&self.remote, &self.target, config, version).await
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use primacy_client::long_operation::pause_advice;
 pub(super) use primacy_client::status::Status;
 use primacy_client::{Remote, global_config};
 use primacy_config::GlobalConfig;
@@ -58,7 +59,11 @@ impl Snapshot {
 
     pub(super) fn require_unpaused(&self) -> Result<(), String> {
         let name = &self.name;
-        require!(!self.global.pause, "{name} is paused. Run `primacy resume`");
+        require!(
+            !self.global.pause,
+            "{name} is paused. {}",
+            pause_advice(&self.cluster)
+        );
         Ok(())
     }
 }

@@ -7,6 +7,8 @@
 
 use itertools::Itertools;
 use jiff::Timestamp;
+use primacy_client::long_operation::{Kind, pause_advice};
+use primacy_client::operations::claim;
 use primacy_client::{global_config, operations};
 use primacy_model::{Cluster, Member, Timeline, readable_size};
 use primacy_net::Method;
@@ -116,6 +118,7 @@ async fn prepare(
 ) -> Result<Marker, Failure> {
     let (progress, scope) = (Progress::of(context), &member.config.scope);
     require_lead(member, cluster)?;
+    claim::require_free(cluster, Kind::Restore, &member.config.name)?;
     require_replaceable(member, cluster, places)?;
     let plan = wanted.plan_in(member, cluster, &progress).await?;
     if cluster
@@ -259,7 +262,13 @@ impl Replacement<'_> {
     async fn pause(&self) -> Result<Cluster, Failure> {
         let member = self.member;
         require_lead(member, &member.read().await?)?;
-        member.patch_config(json!({"pause": true})).await?;
+        claim::take(
+            &member.remote,
+            &member.target,
+            Kind::Restore,
+            &member.config.name,
+        )
+        .await?;
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
                 let cluster = member.read().await?;
@@ -496,18 +505,24 @@ impl Replacement<'_> {
 
     async fn end_pause(&self) -> Result<(), Failure> {
         resume(self.member, &self.marker).await?;
-        if self.marker.was_paused {
+        let cluster = self.member.read().await?;
+        if global_config(&cluster).pause {
+            let advice = pause_advice(&cluster);
             self.progress
-                .step("The cluster is paused, as before. Run `primacy resume`.");
+                .step(format!("The cluster is paused, as before. {advice}."));
         }
         Ok(())
     }
 }
 
 async fn resume(member: &LocalMember, marker: &Marker) -> Result<(), Failure> {
-    let pause = marker.was_paused.then_some(true);
-    let patch = json!({"pause": pause, "backup": {"discarded_timeline": null}});
-    member.patch_config(patch).await
+    let LocalMember {
+        remote,
+        target,
+        config,
+        ..
+    } = member;
+    Ok(claim::end_restore(remote, target, &config.name, marker.was_paused).await?)
 }
 
 async fn remove_copy(member: &LocalMember, places: &Places) -> Result<(), Failure> {

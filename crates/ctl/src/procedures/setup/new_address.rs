@@ -1,6 +1,7 @@
 //! Gives a host another address, and keeps its data.
 
 use primacy_client::global_config;
+use primacy_client::long_operation::pause_advice;
 use primacy_dcs::Majority;
 use tokio::time::Instant;
 
@@ -83,7 +84,8 @@ async fn require_dispensable(
     }
     if layout.role == Role::Member && global_config(cluster).pause {
         refuse!(
-            "the cluster is paused, so PostgreSQL would not start again. Run `primacy resume` first"
+            "the cluster is paused, so PostgreSQL would not start again. {}",
+            pause_advice(cluster)
         );
     }
     let own = endpoint(

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use primacy_client::global_config;
-use primacy_client::operations::pause;
+use primacy_client::long_operation::Kind;
+use primacy_client::operations::{claim, pause};
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
 
@@ -114,6 +115,10 @@ async fn require_standby(
         refuse!(
             "run this command on a standby. Clients wait from the leader's turn until that of their router"
         );
+    }
+    claim::require_free(&cluster, Kind::Rekey, &record.name)?;
+    if global_config(&cluster).pause {
+        claim::take(&member.remote, &member.target, Kind::Rekey, &record.name).await?;
     }
     let hosts = cluster
         .members

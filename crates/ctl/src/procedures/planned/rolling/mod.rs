@@ -7,6 +7,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_client::check::Failover;
+use primacy_client::long_operation::Kind;
 use primacy_client::observe::facts::examine;
 use primacy_client::operations::overrides::Overrides;
 use primacy_client::operations::{switchover, synchronous};
@@ -19,7 +20,7 @@ use crate::cli::Options;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::procedures::restart;
+use crate::procedures::{claim, restart};
 use crate::schedule::past;
 use crate::signals::termination;
 
@@ -73,6 +74,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         target,
     };
     let progress = ErrorStream::of(&context.console);
+    site.require_free(Kind::RollingRestart).await?;
     let checked = check(
         &site,
         &progress,
@@ -127,10 +129,20 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         progress,
         overrides: Overrides::new(&site.remote, &site.target),
     };
-    let result = tokio::select! {
-        result = rolling.run(first_leader) => result,
-        () = signal => Err("interrupted. A request that was sent continues".into()),
-    };
+    let work = Box::pin(async {
+        tokio::select! {
+            result = rolling.run(first_leader) => result,
+            () = signal => Err("interrupted. A request that was sent continues".into()),
+        }
+    });
+    let result = claim::during(
+        context,
+        &site.remote,
+        &site.target,
+        Kind::RollingRestart,
+        work,
+    )
+    .await?;
     if let Err(reason) = rolling.overrides.restore().await {
         context.warn(reason);
     }

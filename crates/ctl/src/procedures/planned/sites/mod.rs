@@ -2,6 +2,7 @@
 //!
 //! A signal ends only waits. A write that was cancelled would leave its outcome unknown.
 
+mod claims;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -51,6 +52,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     let unchanged = |reason| Failure::refused(format!("{reason}. Nothing was changed"));
     let (stage, description) = switch.check().await.map_err(unchanged)?;
+    claims::require_free([&source, &target], stage).await?;
     context.print(description.join("\n"))?;
     if context.options.is_set("dry-run") {
         return context.print("Nothing was changed.");
@@ -63,18 +65,25 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
 
     switch.signal = termination()?.boxed();
     context.console.set_terminal_in_use(true);
+    let work = Box::pin(complete(&mut switch, stage));
+    let summary = claims::during(context, [&source, &target], stage, work).await?;
+    context.print(summary)
+}
+
+/// Performs the remaining steps, and returns the summary.
+async fn complete(switch: &mut Switch<'_>, stage: Stage) -> Result<String, Failure> {
+    let target = switch.target;
     if let Err(reason) = switch.exchange(stage).await {
         report(&switch.progress, format!("stopped: {reason}"));
         let state = switch.undo().await.unwrap_or_else(|state| state);
         refuse!("{reason}\nState: {state}");
     }
-    let summary = switch.finish().await.map_err(|reason| {
+    switch.finish().await.map_err(|reason| {
         Failure::refused(format!(
             "{reason}\n{} is configured as the primary site. Run the same command again to finish",
             target.name
         ))
-    })?;
-    context.print(summary)
+    })
 }
 
 /// Also returns the directory of temporary keys, which the target needs.
