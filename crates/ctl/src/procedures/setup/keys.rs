@@ -13,8 +13,6 @@ use crate::cli::Options;
 
 /// Lifetime of the lasting keys. Their end would force a new root on the applications.
 const LASTING_LIFETIME: SignedDuration = SignedDuration::from_hours(24 * 36_500);
-/// Minimum remaining lifetime of a root that `rekey` keeps. The agents warn half a year before its end.
-const ROOT_MARGIN: SignedDuration = SignedDuration::from_hours(24 * 365);
 
 /// With one authority, the store would admit routers.
 #[derive(Clone, Serialize, Deserialize)]
@@ -71,6 +69,10 @@ impl Lasting {
             replication: Replication::new()?,
         })
     }
+
+    pub(super) fn time_left(&self) -> SignedDuration {
+        self.members.end.duration_since(Timestamp::now())
+    }
 }
 
 impl Replication {
@@ -103,9 +105,9 @@ impl Authorities {
         })
     }
 
-    /// Returns the lasting keys for the next generation, unless the root ends soon. Only a link to another site keeps the
+    /// Returns the lasting keys for the next generation. Only a link to another site keeps the
     /// certificate for replication. In a cluster without lasting keys, applications trust the present authorities.
-    pub(super) fn kept(&self, is_linked: bool) -> Result<Option<Lasting>, Failure> {
+    pub(super) fn kept(&self, is_linked: bool) -> Result<Lasting, Failure> {
         let lasting = self.lasting.as_ref();
         let (members, routers) = lasting.map_or((&self.members, &self.routers), |it| {
             (&it.members, &it.routers)
@@ -114,12 +116,11 @@ impl Authorities {
             Some(lasting) => lasting.replication.clone(),
             None => Replication::new()?,
         };
-        let lasting = Lasting {
+        Ok(Lasting {
             members: members.clone(),
             routers: routers.clone(),
             replication,
-        };
-        Ok((members.end > Timestamp::now() + ROOT_MARGIN).then_some(lasting))
+        })
     }
 
     pub(super) fn issue(

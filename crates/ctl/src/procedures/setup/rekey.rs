@@ -1,5 +1,7 @@
 //! `rekey`, and the installation of new keys. They never pass through the store, which a stolen host can read.
 
+mod choice;
+
 use std::time::Duration;
 
 use primacy_client::global_config;
@@ -8,6 +10,7 @@ use primacy_client::operations::{claim, pause};
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
 
+use self::choice::Root;
 use super::files::replication_mapping;
 use super::invitation::{Invitation, Role};
 use super::keys::{Authorities, Lasting};
@@ -43,7 +46,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let _lock = layout.lock()?;
     let mut record = Record::of_member(&layout)?;
     let is_compromised = context.options.is_set("compromised");
-    if record.stage == Stage::Finished || is_compromised && !record.has_new_root {
+    if choice::needs_keys(record.stage, is_compromised, record.has_new_root) {
         let cluster = require_standby(context, &layout, &mut record).await?;
         let settings = cached_settings(LocalMember::of(context)?.data_dir());
         let is_linked = second_site::is_linked(&settings);
@@ -59,16 +62,15 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         let present = &record.invitation.keys;
         let has_lasting_keys =
             present.lasting().is_some() || prepare_lasting_keys(context, cluster.as_ref()).await?;
-        let kept = match &present.authorities {
-            Some(authorities) if has_lasting_keys && !is_compromised => {
-                authorities.kept(is_linked)?
-            }
-            _ => None,
-        };
-        record.has_new_root = kept.is_none();
-        let lasting = match kept {
-            None if has_lasting_keys => Some(Lasting::new()?),
-            kept => kept,
+        let authorities = present.authorities.as_ref();
+        let kept = authorities.map(|it| it.kept(is_linked)).transpose()?;
+        let left = kept.as_ref().map(Lasting::time_left);
+        let root = choice::root(has_lasting_keys, is_compromised, left);
+        record.has_new_root = root != Root::Kept;
+        let lasting = match root {
+            Root::Kept => kept,
+            Root::New => Some(Lasting::new()?),
+            Root::Absent => None,
         };
         issue(context, &layout, &mut record, lasting)?;
     }
