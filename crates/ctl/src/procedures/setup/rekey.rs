@@ -141,8 +141,8 @@ async fn prepare_lasting_keys(
     context: &Context,
     cluster: Option<&Cluster>,
 ) -> Result<bool, Failure> {
-    let is_current = |it: &Member| it.data.release.as_deref() == Some(env!("CARGO_PKG_VERSION"));
-    let cluster = cluster.filter(|it| it.members.iter().all(is_current));
+    let is_capable = |it: &Member| choice::knows_lasting_keys(it.data.release.as_deref());
+    let cluster = cluster.filter(|it| it.members.iter().all(is_capable));
     let Some((leader, config)) =
         cluster.and_then(|it| Some((it.leader_member()?, it.config.as_ref()?)))
     else {

@@ -34,9 +34,23 @@ pub(super) fn root(
     }
 }
 
+/// Returns whether a member of this release can install the lasting keys, which release 0.4.0 has introduced.
+pub(super) fn knows_lasting_keys(release: Option<&str>) -> bool {
+    let numbers = release.unwrap_or_default().split('.');
+    numbers.map_while(|it| it.parse::<u32>().ok()).ge([0, 4])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_release_from_0_4_on_knows_the_lasting_keys() {
+        for release in ["0.4.0", "0.10.1", "1.0.0-rc1"] {
+            assert!(knows_lasting_keys(Some(release)), "{release}");
+        }
+        assert!(!knows_lasting_keys(Some("0.3.9")) && !knows_lasting_keys(None));
+    }
 
     #[test]
     fn an_interrupted_rekey_keeps_its_keys_unless_they_have_a_stolen_root() {
