@@ -125,7 +125,7 @@ def systemctl(arguments):
             stop(unit)
         if command in ("start", "restart") or (command == "enable" and "--now" in arguments):
             start(unit)
-        if command.startswith("reload"):
+        if command.startswith("reload") or (command == "try-reload-or-restart" and running(unit)):
             os.kill(running(unit), signal.SIGHUP)
 
 

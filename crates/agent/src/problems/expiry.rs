@@ -85,7 +85,7 @@ impl Certificates {
         let finding = |certificate: &Validity| {
             let (kind, verb) = stage_of(certificate, now)?;
             let remedy = match is_of_init(certificate) {
-                true => "Replace all keys with `primacy rekey`".into(),
+                true => "Run `primacy invite | primacy join --renew` for each host".into(),
                 false => format!(
                     "Renew it, then run `primacy reload {scope}` or send SIGHUP to the agent"
                 ),
@@ -137,7 +137,7 @@ fn is_of_init(certificate: &Validity) -> bool {
         .is_some_and(|it| it.starts_with(primacy_net::Authority::PREFIX))
 }
 
-/// New keys from `primacy rekey` also concern the applications, so their end is announced early: half a year ahead with ten years.
+/// A renewal of the certificates of `primacy init` takes a round over all hosts, so their end is announced early: half a year ahead with ten years.
 fn stage_of(certificate: &Validity, now: Timestamp) -> Option<(ProblemKind, String)> {
     let Validity { start, end, .. } = *certificate;
     stage(Some(start), end, now).or_else(|| {

@@ -33,7 +33,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         value(
             "valid-for",
             "DAYS",
-            "The lifetime of the certificates (default: 3650)",
+            "Lifetime of each host certificate, also after a renewal (default: 3650). The CAs and the replication certificate last until `rekey` replaces them",
         )
     };
     let target = || {
@@ -171,6 +171,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "rekey",
                     "Replace this host's keys with those of `primacy rekey`",
                 ),
+                flag("renew", "Renew this host's certificates now, even if more than a third of their lifetime is left"),
             ],
             new_host(),
         ]

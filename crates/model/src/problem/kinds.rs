@@ -147,9 +147,9 @@ kinds! {
         => "Correct what the error in the text names.";
 
     Expiring "credentials.expiring" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles expires within 14 days. Certificates with a short lifetime are reported later, and those of `primacy init` half a year ahead."
-        => "Renew the certificate and run `primacy reload`; in a cluster of `primacy init`, run `primacy rekey`. Or give the role a later `VALID UNTIL`.";
+        => "Renew the certificate and run `primacy reload`; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
     Expired "credentials.expired" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles has expired. Open connections hide that until the next restart or failover."
-        => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, stop all members, the leader last, and run `primacy rekey`. Or give the role a later `VALID UNTIL`.";
+        => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
 
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";

@@ -13,13 +13,13 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
-use super::TlsError;
+use super::{TlsError, Validity};
 
 /// Time by which certificates are backdated, for hosts whose clocks are behind.
 const CLOCK_MARGIN: Duration = Duration::from_secs(86_400);
 
 /// It has no `Debug`, because it contains a key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Eq, Serialize, Deserialize)]
 pub struct Authority {
     /// The common name, which no other authority has.
     pub name: String,
@@ -27,6 +27,13 @@ pub struct Authority {
     pub certificate: String,
     key: String,
     pub end: Timestamp,
+}
+
+/// An [extended](Authority::extended) authority is still the same one.
+impl PartialEq for Authority {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.key == other.key
+    }
 }
 
 impl Authority {
@@ -47,13 +54,34 @@ impl Authority {
         })
     }
 
+    /// Returns this authority with a later end. It keeps its name and key, so each of its two certificates verifies all that it issues.
+    pub fn extended(&self, end: Timestamp) -> Result<Self, TlsError> {
+        let certificate = of_authority(&self.name, end)?
+            .self_signed(&self.key_pair()?)
+            .map_err(failed)?;
+        Ok(Authority {
+            certificate: pem("CERTIFICATE", certificate.der()),
+            end,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the time at which one of these authorities has issued a certificate.
+    pub fn issued_at(certificate: &Validity) -> Timestamp {
+        certificate
+            .start
+            .saturating_add(CLOCK_MARGIN)
+            .unwrap_or(certificate.start)
+    }
+
+    fn key_pair(&self) -> Result<KeyPair, TlsError> {
+        let key = PrivatePkcs8KeyDer::from_pem_slice(self.key.as_bytes()).map_err(failed)?;
+        KeyPair::try_from(&key).map_err(failed)
+    }
+
     /// Returns a certificate for both ends of TLS, and its key, in one PEM text. It ends with the authority at the latest.
     pub fn issue(&self, holder: &str, hosts: &[&str], end: Timestamp) -> Result<String, TlsError> {
-        let own = PrivatePkcs8KeyDer::from_pem_slice(self.key.as_bytes()).map_err(failed)?;
-        let issuer = Issuer::new(
-            of_authority(&self.name, self.end)?,
-            KeyPair::try_from(&own).map_err(failed)?,
-        );
+        let issuer = Issuer::new(of_authority(&self.name, self.end)?, self.key_pair()?);
         let mut subject = parameters(
             &format!("{}{holder}", Self::PREFIX),
             hosts,

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use jiff::Timestamp;
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -46,6 +47,13 @@ pub struct Validity {
     pub is_authority: bool,
     pub start: Timestamp,
     pub end: Timestamp,
+}
+
+impl Validity {
+    /// Reads the first certificate of a PEM text.
+    pub fn of_pem(text: &[u8]) -> Option<Self> {
+        follow_issuers(&[CertificateDer::from_pem_slice(text).ok()?]).pop()
+    }
 }
 
 impl CertificateSource {

@@ -8,7 +8,7 @@ use primacy_raft::RaftNode;
 
 use super::adoption::service;
 use super::invitation::{Blueprint, Invitation, Role};
-use super::keys::{Authorities, Lasting};
+use super::keys::{Authorities, Lasting, requested_lifetime};
 use super::layout::Layout;
 use super::record::Record;
 use super::{config_text, files};
@@ -29,11 +29,13 @@ pub(super) fn invitation(
     lasting: Lasting,
 ) -> Result<Invitation, Failure> {
     Ok(Invitation {
-        keys: Authorities::new(options, 0, Some(lasting))?.issue(
+        keys: Authorities::new(0, Some(lasting))?.issue(
             Role::Member,
             &address,
             &client_names,
+            requested_lifetime(options)?,
         )?,
+        extended_keys: None,
         cluster,
         role: Role::Member,
         address,

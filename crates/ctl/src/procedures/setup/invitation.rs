@@ -89,6 +89,9 @@ pub(super) struct Invitation {
     #[serde(default)]
     pub(super) client_names: Vec<String>,
     pub(super) keys: Keys,
+    /// The keys for a renewal, if the authorities of `keys` end early. Releases up to 0.4.0 would take them for those of a `rekey`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) extended_keys: Option<Keys>,
     /// The content of `pgbackrest.conf`.
     pub(super) backup_config: Option<Content>,
 }

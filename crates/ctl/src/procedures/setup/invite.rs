@@ -171,12 +171,20 @@ async fn of_host(
             path.display()
         ));
     }
+    let lifetime = own.keys.lifetime()?;
+    let issue = |by: &Authorities| by.issue(role, &address, &own.client_names, lifetime);
+    let keys = issue(authorities)?;
+    let extended_keys = match keys.early_end() {
+        Some(_) => Some(issue(&authorities.extended()?)?),
+        None => None,
+    };
     Ok(Invitation {
         cluster: own.cluster.clone(),
         role,
         major: member.major().await?.unwrap_or(own.major),
         contacts,
-        keys: authorities.issue(role, &address, &own.client_names)?,
+        keys,
+        extended_keys,
         client_names: own.client_names.clone(),
         backup_config,
         address,

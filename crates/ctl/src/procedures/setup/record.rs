@@ -72,7 +72,10 @@ impl Record {
             adopted: None,
             former_addresses: Vec::new(),
             has_new_root: false,
-            invitation,
+            invitation: Invitation {
+                extended_keys: None,
+                ..invitation
+            },
         })
     }
 

@@ -2,8 +2,11 @@
 
 mod choice;
 
+use jiff::Timestamp;
+
 use self::choice::{Choice, Facts, Refusal, choose};
 use super::invitation::{Invitation, Role};
+use super::keys::validity;
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{new_address, rekey, requirements};
@@ -11,7 +14,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::procedures::steps::Progress;
 
-/// Returns the record of a host that has one already. It keeps its keys, unless the authorities, the names, or the address are new.
+/// Returns the record of a host that has one already.
 pub(super) async fn refreshed(
     context: &mut Context,
     layout: &Layout,
@@ -19,17 +22,13 @@ pub(super) async fn refreshed(
     mut invitation: Invitation,
 ) -> Result<Record, Failure> {
     let known = &record.invitation;
-    let facts = Facts {
-        is_other_cluster: known.cluster.id != invitation.cluster.id,
-        is_other_scope: known.cluster.scope != invitation.cluster.scope,
-        is_router: layout.role == Role::Router,
-        has_moved: known.address != invitation.address,
-        has_new_name: (invitation.client_names.iter()).any(|it| !known.client_names.contains(it)),
-        has_other_authorities: known.keys.members != invitation.keys.members,
-        is_older_generation: invitation.keys.generation < known.keys.generation,
-        is_unused: record.stage == Stage::New,
-        wants_rekey: context.options.is_set("rekey"),
-    };
+    // Copies of the former roots still expire, so only a request extends them.
+    if let Some(keys) = invitation.extended_keys.take()
+        && (context.options.is_set("renew") || known.keys.early_end().is_none())
+    {
+        invitation.keys = keys;
+    }
+    let facts = compare(context, &record, &invitation)?;
     let choice = choose(facts).map_err(|it| explained(it, layout, known))?;
     let mut stage = record.stage;
     match choice {
@@ -73,19 +72,70 @@ pub(super) async fn refreshed(
         context.print("PostgreSQL still shows the certificate from before the adoption, without the new names. `primacy init --adopt --new-certificate` replaces it.")?;
     }
     // The record is saved last, so that the next attempt repeats an interrupted reload.
-    if former.stage > Stage::New
-        && !facts.has_other_authorities
-        && (facts.has_new_name || record.site != former.site)
-    {
+    let needs_reload =
+        choice == Choice::Reissue || choice == Choice::Keep && record.site != former.site;
+    if former.stage > Stage::New && needs_reload {
         layout.write_keys(&record.invitation)?;
         match layout.root {
-            None if stage == Stage::Finished => layout.systemctl(&["reload-or-restart"]).await?,
+            // A service that the operator has stopped stays so.
+            None if stage == Stage::Finished => {
+                layout.systemctl(&["try-reload-or-restart"]).await?
+            }
             None => {}
             Some(_) => context.print(format!("Send SIGHUP to the {} now.", layout.role.name()))?,
         }
     }
+    if choice == Choice::Reissue {
+        context.print(renewal_text(
+            layout,
+            &former.invitation,
+            &record.invitation,
+        )?)?;
+    }
     record.save(layout, stage)?;
     Ok(record)
+}
+
+fn compare(context: &Context, record: &Record, invitation: &Invitation) -> Result<Facts, Failure> {
+    let (known, now) = (&record.invitation, Timestamp::now());
+    let (present, offered) = (
+        validity(&known.keys.host)?,
+        validity(&invitation.keys.host)?,
+    );
+    Ok(Facts {
+        is_other_cluster: known.cluster.id != invitation.cluster.id,
+        is_other_scope: known.cluster.scope != invitation.cluster.scope,
+        is_router: invitation.role == Role::Router,
+        has_moved: known.address != invitation.address,
+        has_new_name: (invitation.client_names.iter()).any(|it| !known.client_names.contains(it)),
+        has_other_authorities: validity(&known.keys.members)?.subject
+            != validity(&invitation.keys.members)?.subject,
+        is_older_generation: invitation.keys.generation < known.keys.generation,
+        is_unused: record.stage == Stage::New,
+        wants_rekey: context.options.is_set("rekey"),
+        wants_renewal: context.options.is_set("renew"),
+        is_due: known.keys.is_due(now)? && offered.end > present.end,
+        is_installed: known.keys.host == invitation.keys.host,
+        is_outdated: offered.start < present.start || offered.end < now,
+        ends_early: invitation.keys.early_end().is_some(),
+    })
+}
+
+fn renewal_text(layout: &Layout, former: &Invitation, new: &Invitation) -> Result<String, Failure> {
+    let mut text = format!(
+        "The {} at {} has a new certificate, valid until {}.",
+        layout.role.name(),
+        new.address,
+        validity(&new.keys.host)?.end.strftime("%F")
+    );
+    if let (Some(end), None) = (former.keys.early_end(), new.keys.early_end()) {
+        text += &format!(
+            "\nIts CAs now last 100 years, but earlier copies of {} expire on {}. Replace them once, for HAProxy, Prometheus, and applications.",
+            layout.tls.join("all.pem").display(),
+            end.strftime("%F")
+        );
+    }
+    Ok(text)
 }
 
 fn explained(refusal: Refusal, layout: &Layout, known: &Invitation) -> Failure {
@@ -101,5 +151,7 @@ fn explained(refusal: Refusal, layout: &Layout, known: &Invitation) -> Failure {
         ),
         Refusal::OlderKeys => "the invitation has older keys than this host. Run `primacy invite` where `primacy rekey` ran".into(),
         Refusal::NeedsRekey => "the invitation is from other authorities than this host's certificate. If that is intended, add --rekey".into(),
+        Refusal::Outdated => "the invitation has expired, or is older than this host's certificate. Run `primacy invite` again".into(),
+        Refusal::CannotRenew => "the invitation is from a release that cannot renew certificates. Upgrade Primacy on that member".into(),
     })
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use self::choice::Root;
 use super::files::replication_mapping;
 use super::invitation::{Invitation, Role};
-use super::keys::{Authorities, Lasting};
+use super::keys::{Authorities, Lasting, requested_lifetime};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{requirements, second_site};
@@ -188,10 +188,11 @@ fn issue(
         &context.options,
         &cached_settings(LocalMember::of(context)?.data_dir()),
     )?;
-    *keys = Authorities::new(&context.options, keys.generation + 1, lasting)?.issue(
+    *keys = Authorities::new(keys.generation + 1, lasting)?.issue(
         Role::Member,
         address,
         client_names,
+        requested_lifetime(&context.options)?,
     )?;
     record.save(layout, Stage::Rekeying)
 }

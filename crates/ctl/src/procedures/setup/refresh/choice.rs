@@ -14,6 +14,16 @@ pub(super) struct Facts {
     pub(super) is_unused: bool,
     /// `--rekey`.
     pub(super) wants_rekey: bool,
+    /// `--renew`.
+    pub(super) wants_renewal: bool,
+    /// The host's certificate ends soon, and the invitation's ends later.
+    pub(super) is_due: bool,
+    /// The host has the invitation's certificate already.
+    pub(super) is_installed: bool,
+    /// The invitation's certificate is older than the host's, or has expired.
+    pub(super) is_outdated: bool,
+    /// An authority of the invitation needs an extension.
+    pub(super) ends_early: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +44,8 @@ pub(super) enum Refusal {
     OtherCluster,
     OlderKeys,
     NeedsRekey,
+    Outdated,
+    CannotRenew,
 }
 
 pub(super) fn choose(facts: Facts) -> Result<Choice, Refusal> {
@@ -55,7 +67,17 @@ pub(super) fn choose(facts: Facts) -> Result<Choice, Refusal> {
 }
 
 fn with_same_authorities(facts: Facts) -> Result<Choice, Refusal> {
-    if facts.has_new_name || facts.has_moved {
+    if facts.is_installed {
+        Ok(Choice::Keep)
+    } else if facts.wants_renewal && facts.ends_early {
+        Err(Refusal::CannotRenew)
+    } else if facts.wants_renewal && facts.is_outdated {
+        Err(Refusal::Outdated)
+    } else if facts.wants_renewal
+        || facts.has_new_name
+        || facts.has_moved
+        || facts.is_due && !facts.is_outdated
+    {
         Ok(Choice::Reissue)
     } else {
         Ok(Choice::Keep)
@@ -75,6 +97,13 @@ mod tests {
             ("--rekey", Ok(Keep)),
             ("name", Ok(Reissue)),
             ("moved", Ok(Reissue)),
+            ("due", Ok(Reissue)),
+            ("due outdated", Ok(Keep)),
+            ("--renew", Ok(Reissue)),
+            ("--renew installed", Ok(Keep)),
+            ("--renew outdated", Err(Outdated)),
+            ("--renew early", Err(CannotRenew)),
+            ("authorities due --renew", Err(NeedsRekey)),
             ("authorities", Err(NeedsRekey)),
             ("authorities --rekey", Ok(Rekey)),
             ("authorities --rekey older", Err(OlderKeys)),
@@ -103,6 +132,11 @@ mod tests {
                 is_older_generation: has("older"),
                 is_unused: has("unused"),
                 wants_rekey: has("--rekey"),
+                wants_renewal: has("--renew"),
+                is_due: has("due"),
+                is_installed: has("installed"),
+                is_outdated: has("outdated"),
+                ends_early: has("early"),
             };
             assert_eq!(choose(facts), expected, "{words}");
         }
