@@ -59,11 +59,31 @@ impl Layout {
             .try_for_each(|(name, text)| self.account.write(&self.tls.join(name), *text, 0o600))
     }
 
+    /// Returns the certificate, the site, and the files that a repeated `join` may change, for a comparison.
+    pub(super) fn installed(&self, record: &Record) -> Vec<Option<Vec<u8>>> {
+        let invitation = &record.invitation;
+        let files = [
+            self.config(),
+            self.backup_config(),
+            self.stanza_file(invitation),
+        ];
+        let files = files.map(|it| Some(Content::read(&it).ok()??.bytes().to_vec()));
+        let texts = [Some(invitation.keys.host.clone()), record.site.clone()];
+        files
+            .into_iter()
+            .chain(texts.map(|it| it.map(String::into_bytes)))
+            .collect()
+    }
+
+    fn stanza_file(&self, invitation: &Invitation) -> PathBuf {
+        (self.pgbackrest()).join(format!("conf.d/{}.conf", invitation.cluster.scope))
+    }
+
     pub(super) fn write_backup_files(&self, invitation: &Invitation) -> Result<(), Failure> {
         if self.role != Role::Member {
             return Ok(());
         }
-        let stanza = (self.pgbackrest()).join(format!("conf.d/{}.conf", invitation.cluster.scope));
+        let stanza = self.stanza_file(invitation);
         if !stanza.exists() && !self.defines_stanza(invitation) {
             self.account
                 .write(&stanza, &files::stanza(self, invitation), 0o644)?;

@@ -1,8 +1,10 @@
 //! `join`: sets this host up from an invitation, or refreshes one that has joined.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use primacy_client::observe::facts::failover_report_of;
+use primacy_dcs::Majority;
 use primacy_model::{Cluster, ProblemKind, ReplicationState, readable_size, slot_name};
 use primacy_net::{ClientOptions, HttpClient};
 use primacy_postgres::Settings;
@@ -46,7 +48,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Progress::of(context),
     );
     let _lock = layout.lock()?;
-    let mut record = match Record::read(&layout)? {
+    let known = Record::read(&layout)?;
+    let before = known.as_ref().map(|it| layout.installed(it));
+    let mut record = match known {
         Some(known) => refresh::refreshed(context, &layout, known, invitation).await?,
         None => admitted(context, &layout, invitation).await?,
     };
@@ -56,7 +60,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             layout.adapt_config_to_keys(&record, &progress)?;
         }
     }
-    service::disable_others(&progress, &layout, &record).await?;
+    let has_disabled = service::disable_others(&progress, &layout, &record).await?;
     let (is_repeated, has_data) = (layout.config().exists(), has_standby(&layout, &record));
     if !is_repeated {
         if record.stage == Stage::New && has_data {
@@ -69,14 +73,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     match record.stage {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
         Stage::Finished => {
-            if context.options.text("site").is_some() && layout.role != Role::Router {
-                layout.load(context)?;
-                let cluster = context.connect()?.read(&context.target()?).await?;
-                votes::settle(context, &record, &cluster).await?;
-            }
-            return context.print(
-                "This host has joined before. Its contacts, names, and backup files are up to date.",
-            );
+            let has_site = context.options.text("site").is_some() && layout.role != Role::Router;
+            let has_moved_votes = has_site && settle_again(context, &layout, &record).await?;
+            let has_changed =
+                has_disabled || has_moved_votes || before != Some(layout.installed(&record));
+            return context.print(match has_changed {
+                true => "This host has joined before, and is now up to date.",
+                false => "This host has joined before.\nNothing changed.",
+            });
         }
         _ => progress.step(format!(
             "Wrote {}, and the certificates in {}.",
@@ -94,6 +98,24 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     record.former_addresses.clear();
     record.save(&layout, Stage::Finished)?;
     context.console.write(&result)
+}
+
+/// Settles the votes for this host's site, and returns whether the voters have changed.
+async fn settle_again(
+    context: &mut Context,
+    layout: &Layout,
+    record: &Record,
+) -> Result<bool, Failure> {
+    layout.load(context)?;
+    let remote = context.connect()?;
+    let cluster = remote.read(&context.target()?).await?;
+    let voters = async || {
+        let store = Majority::of(remote.store.as_ref(), Instant::now() + STATUS_TIMEOUT).await;
+        store.map(|it| BTreeSet::from_iter(it.members.into_iter().map(|it| it.address)))
+    };
+    let before = voters().await;
+    votes::settle(context, record, &cluster).await?;
+    Ok(voters().await != before)
 }
 
 /// Returns the record of a new host, after all checks.

@@ -2,6 +2,7 @@
 
 mod choice;
 
+use itertools::Itertools;
 use jiff::Timestamp;
 
 use self::choice::{Choice, Facts, Refusal, choose};
@@ -30,6 +31,15 @@ pub(super) async fn refreshed(
     }
     let facts = compare(context, &record, &invitation)?;
     let choice = choose(facts).map_err(|it| explained(it, layout, known))?;
+    // Each member lists itself first.
+    if invitation
+        .contacts
+        .iter()
+        .sorted()
+        .eq(known.contacts.iter().sorted())
+    {
+        invitation.contacts.clone_from(&known.contacts);
+    }
     let mut stage = record.stage;
     match choice {
         Choice::Keep => {

@@ -36,14 +36,15 @@ pg_ctl_options = '--disabled-because-Primacy-runs-this-server'
 ";
 
 /// Disables the services that would start this member's data, or take its socket. An adoption does so in a step of its own.
+/// Returns whether it has found a new one.
 pub(in crate::procedures::setup) async fn disable_others(
     progress: &Progress,
     layout: &Layout,
     record: &Record,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let is_adopting = record.adopted.iter().any(|it| it.before.is_some());
     if layout.role != Role::Member || layout.root.is_some() || is_adopting {
-        return Ok(());
+        return Ok(false);
     }
     let cluster = &record.invitation.cluster;
     let data = layout.data(cluster);
@@ -56,17 +57,19 @@ pub(in crate::procedures::setup) async fn disable_others(
     };
     let found = services::all().into_iter().filter(competes);
     let found = found.map(|it| (it.unit, it.debian.map(|it| it.directory)));
+    let mut has_disabled = false;
     for (unit, debian) in found.chain(running_unit(&data).map(|it| (it, None))) {
         let is_new = !drop_in(&unit).exists();
         let units = vec![unit.clone()];
         Service { units, debian }.disable(&layout.account).await?;
         if is_new {
+            has_disabled = true;
             progress.step(format!(
                 "Disabled {unit}, which would start a server with this member's data or port."
             ));
         }
     }
-    Ok(())
+    Ok(has_disabled)
 }
 
 fn running_unit(data_dir: &Path) -> Option<String> {
