@@ -72,6 +72,8 @@ pub struct RouterSetup {
     pub role_without_statistics: Option<String>,
     /// The lines of the primary's `pg_hba.conf` whose clients cannot pass the router, each with the remedy.
     pub blocked_rules: Vec<String>,
+    /// The subject, the start, and the end of the `router.certfile` in use.
+    pub certificate: Option<(String, jiff::Timestamp, jiff::Timestamp)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,5 +22,6 @@ pub(crate) struct Router {
     pub(crate) config: primacy_config::RouterConfig,
     pub(crate) routes: routes::Routes,
     pub(crate) logins: login::Logins,
+    pub(crate) certificate: parking_lot::Mutex<Option<primacy_net::Validity>>,
     pub(crate) sessions: session::Sessions,
 }

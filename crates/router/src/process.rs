@@ -16,7 +16,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use primacy_config::{RouterConfig, Warning, from_environment, layers};
 use primacy_model::chain;
-use primacy_net::{SessionTls, TlsError};
+use primacy_net::{SessionTls, TlsError, Validity};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
@@ -89,8 +89,10 @@ async fn route(path: Option<&Path>) -> Result<(), String> {
         config,
         routes,
         logins,
+        certificate: Default::default(),
         sessions: session::Sessions::default(),
     });
+    note_certificate(&router, &router.config);
     let agents = Arc::new(Agents::new(router.clone()));
     let workers = Workers::start().map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -206,6 +208,7 @@ fn reload(
         .logins
         .reload(&login_options(&config)?)
         .map_err(bad_certificate)?;
+    note_certificate(router, &config);
     connector.reload(config.role.clone(), server_tls(&config));
     agents.reload(&config.ctl);
     let RouterConfig {
@@ -231,6 +234,15 @@ fn reload(
         );
     }
     Ok(())
+}
+
+/// Records the dates of the certificate that was just loaded, so that the agents can warn of its end.
+fn note_certificate(router: &Router, config: &RouterConfig) {
+    let text = config
+        .certfile
+        .as_ref()
+        .and_then(|it| std::fs::read(it).ok());
+    *router.certificate.lock() = text.and_then(|it| Validity::of_pem(&it));
 }
 
 fn server_tls(config: &RouterConfig) -> SessionTls {

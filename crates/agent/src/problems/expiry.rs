@@ -9,7 +9,9 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::local::{LocalConfig, ZookeeperServers};
 use primacy_config::{DcsSection, HostPort};
-use primacy_model::{Problem, ProblemKind, Secret};
+use primacy_dcs::Majority;
+use primacy_model::routing::RouterStatus;
+use primacy_model::{Cluster, Problem, ProblemKind, Secret};
 use primacy_net::{CertificateSource, TlsClientOptions, Validity, Verify};
 use primacy_postgres::{Settings, Survey};
 use tokio::time::Instant;
@@ -24,6 +26,8 @@ const SHORT_LIFETIME: SignedDuration = SignedDuration::from_hours(7 * 24);
 const READ_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum time for a reading. The other problems wait for it, and a certificate that is late keeps its previous dates.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+const RENEWAL: &str = "Run `primacy invite | primacy join --renew` for each host";
 
 /// A certificate on which this member depends.
 #[derive(Clone, PartialEq)]
@@ -49,9 +53,10 @@ impl Certificates {
         config: &LocalConfig,
         settings: &Settings,
         survey: Option<&Survey>,
+        witnesses: &[HostPort],
         is_forced: bool,
     ) {
-        let uses = uses(config, settings, survey);
+        let uses = uses(config, settings, survey, witnesses);
         let (now, wall) = (Instant::now(), Timestamp::now());
         let mut chains = self.known.iter().flat_map(|(_, chain)| chain);
         if !is_forced
@@ -85,7 +90,7 @@ impl Certificates {
         let finding = |certificate: &Validity| {
             let (kind, verb) = stage_of(certificate, now)?;
             let remedy = match is_of_init(certificate) {
-                true => "Run `primacy invite | primacy join --renew` for each host".into(),
+                true => RENEWAL.into(),
                 false => format!(
                     "Renew it, then run `primacy reload {scope}` or send SIGHUP to the agent"
                 ),
@@ -128,6 +133,44 @@ pub(super) fn of_passwords(scope: &str, survey: &Survey, now: Timestamp) -> Vec<
         Some(Problem::new(kind, scope, text))
     };
     survey.password_ends.iter().filter_map(finding).collect()
+}
+
+/// Returns the findings of the routers' certificates. All agents report them alike.
+pub(super) fn of_routers(scope: &str, routers: &[RouterStatus], now: Timestamp) -> Vec<Problem> {
+    let finding = |router: &RouterStatus| {
+        let (subject, start, end) = router.setup.certificate.clone()?;
+        let certificate = Validity {
+            subject,
+            is_authority: false,
+            start,
+            end,
+        };
+        let (kind, verb) = stage_of(&certificate, now)?;
+        let remedy = match is_of_init(&certificate) {
+            true => RENEWAL,
+            false => "Renew it, then reload the router",
+        };
+        let text = format!(
+            "the certificate of the router at {} {verb}. {remedy}",
+            router.address
+        );
+        Some(Problem::new(kind, scope, text))
+    };
+    routers.iter().filter_map(finding).collect()
+}
+
+/// Returns the responding voters of the embedded store on whose host no agent watches the certificate.
+pub(super) fn witnesses(store: Option<&Majority>, cluster: &Cluster) -> Vec<HostPort> {
+    let agents = cluster.members.iter().filter_map(|it| it.data.connection());
+    let hosts = agents.map(|it| it.host).collect_vec();
+    let voters = store
+        .into_iter()
+        .filter(|it| it.is_embedded)
+        .flat_map(Majority::voters);
+    voters
+        .filter_map(|it| HostPort::parse_with_port("raft", &it.address).ok())
+        .filter(|it| !hosts.contains(&it.host))
+        .collect()
 }
 
 fn is_of_init(certificate: &Validity) -> bool {
@@ -175,7 +218,12 @@ fn stage_within(
 }
 
 /// Lists the certificates. Clients load a changed file by themselves, so their files show what is in use. Servers are asked.
-fn uses(config: &LocalConfig, settings: &Settings, survey: Option<&Survey>) -> Vec<Use> {
+fn uses(
+    config: &LocalConfig,
+    settings: &Settings,
+    survey: Option<&Survey>,
+    witnesses: &[HostPort],
+) -> Vec<Use> {
     let mut uses = Vec::new();
     let mut add = |name: String, source: Option<CertificateSource>, authorities: &[PathBuf]| {
         uses.extend(source.map(|source| Use {
@@ -254,8 +302,9 @@ fn uses(config: &LocalConfig, settings: &Settings, survey: Option<&Survey>) -> V
         }
         DcsSection::Raft(it) => {
             if let Some(tls) = &it.tls {
-                let own = Some(CertificateSource::File(tls.cert.clone()));
-                add("raft.cert".into(), own, std::slice::from_ref(&tls.cacert));
+                let [cacert, cert, key] =
+                    [&tls.cacert, &tls.cert, &tls.key].map(|it| Some(it.display().to_string()));
+                store("raft", witnesses, &cacert, client(&cert, &key, None));
             }
         }
         // Kubernetes renews its own certificates.

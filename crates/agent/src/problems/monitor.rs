@@ -207,7 +207,8 @@ impl Monitor {
             .await;
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let certificates = &mut memory.certificates;
-        (certificates.update(&effective.local, &settings, survey, is_thorough)).await;
+        let witnesses = expiry::witnesses(majority.as_ref(), &memory.cluster);
+        (certificates.update(&effective.local, &settings, survey, &witnesses, is_thorough)).await;
         let (name, scope, wall) = (&status.name, &status.scope, Timestamp::now());
         let forecast = cluster::forecast(&status);
         let trials = self.server.write_trials().borrow().clone();
@@ -218,6 +219,7 @@ impl Monitor {
             writes::problems(&status, &trials),
             steps::problems(&status),
             certificates.problems(name, scope, wall),
+            expiry::of_routers(scope, &self.routers.statuses(), wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
             super::ignored::problems(&status, &self.server),
             configured::of_member(&effective),

@@ -197,6 +197,8 @@ impl Agents {
             .routes
             .read(|state| state.directory.setup.clone());
         setup.blocked_rules = self.router.routes.blocked_rules();
+        let certificate = self.router.certificate.lock().clone();
+        setup.certificate = certificate.map(|it| (it.subject, it.start, it.end));
         RoutingRequest {
             v: VERSION,
             lacks_primary: outage.lacks_primary,
