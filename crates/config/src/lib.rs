@@ -30,6 +30,7 @@ pub mod file;
 pub mod generate;
 pub mod layers;
 pub mod local;
+pub mod own_roles;
 pub mod parameters;
 pub mod problems;
 pub mod scalar;

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
+use primacy_config::own_roles;
 use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
@@ -178,6 +179,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         false => Vec::new(),
     };
     let is_lossless = is_switchover || is_failover_lossless && exceptions.is_empty();
+    let settings = cluster.config.as_ref().map(|it| &it.value);
     let mut report = Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
         doubt: None,
@@ -195,6 +197,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
                     true => facts.indispensable_voters(),
                     false => facts.indispensable_standby(),
                 })
+                .chain(settings.and_then(|it| own_roles::problem(facts.scope, it)))
                 // Another program may collect the files from each host.
                 .chain(facts.unshared_archives(ArchivedFile::Absent))
                 .collect(),

@@ -260,6 +260,9 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                         let help = "Configuration file; may be repeated";
                         option.action(ArgAction::Append).help(help)
                     }),
+                Program::Primacy if *name == "edit-config" => command
+                    .arg(flag("restrict-roles", "Tighten the pg_hba lines that `init` of release 0.3.0 or 0.4.0 wrote for the cluster's own roles"))
+                    .args(configuration_options()),
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
                     .args(configuration_options()),

@@ -250,6 +250,9 @@ kinds! {
     OpenApi "api.open" Warning:
         "Other hosts can use the REST API without a password, a certificate, or an allowlist. The log, `check`, and the console report it. It changes no exit status."
         => "Set `restapi.authentication` on all members and routers.";
+    WideRoles "access.wide-roles" Warning:
+        "`pg_hba` has the lines that `primacy init` wrote up to release 0.4.0. They admit the cluster's own roles more widely than needed. `check` and the console report it. It changes no exit status."
+        => "Run `primacy edit-config --restrict-roles` on each site. A client that uses one of these roles with a password then needs its line above the rejections.";
     ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."
         => "Correct the section that the text names. It needs a `bind`, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` with `check port` for each member that may lead.";
     ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."

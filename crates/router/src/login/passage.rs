@@ -41,10 +41,15 @@ impl Passage<'_> {
                 .unique()
                 .map(Vec::from),
         );
+        // `primacy init` rejects the cluster's own roles in one line.
+        let own_roles = rules
+            .iter()
+            .find(|it| it.method == "reject" && self.is_named_in(it))
+            .map_or(&[][..], |it| &it.users);
         let lines = rules
             .iter()
             .enumerate()
-            .filter(|(_, it)| self.is_for_clients(it));
+            .filter(|(_, it)| self.is_for_clients(it, own_roles));
         let logins = lines.flat_map(|(index, it)| {
             iproduct!([index], &it.databases, &it.users, [self.has_tls, false])
         });
@@ -90,16 +95,20 @@ impl Passage<'_> {
             .collect()
     }
 
+    fn is_named_in(&self, rule: &Rule) -> bool {
+        rule.users.iter().any(|it| Some(&it[..]) == self.own_role)
+    }
+
     /// Excludes the lines for the server's own host, and for the cluster's own roles.
-    fn is_for_clients(&self, rule: &Rule) -> bool {
+    fn is_for_clients(&self, rule: &Rule, own_roles: &[Vec<u8>]) -> bool {
         let is_local = rule.kind == "local"
             || ["localhost", "samehost"].contains(&rule.address.as_str())
             || rule
                 .address
                 .parse()
                 .is_ok_and(|it: IpAddr| it.is_loopback());
-        let is_own = rule.users.iter().any(|it| Some(&it[..]) == self.own_role)
-            && (rule.users.len() == 1 || !rule.takes_password());
+        let is_own = self.is_named_in(rule) && (rule.users.len() == 1 || !rule.takes_password())
+            || rule.method == "cert" && rule.users.iter().all(|it| own_roles.contains(it));
         !is_local && !is_own && rule.method != "reject"
     }
 
@@ -235,6 +244,11 @@ mod tests {
             ),
             (
                 "host all all app.example md5; host all all all md5",
+                true,
+                "",
+            ),
+            (
+                "hostssl all postgres all cert; host all postgres,router all reject",
                 true,
                 "",
             ),

@@ -39,6 +39,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let edited = if ["replace", "apply", "set", "pg"]
         .iter()
         .any(|option| given(context, option))
+        || context.options.is_set("restrict-roles")
     {
         from_options(context, &stored.value).await?
     } else {
@@ -85,7 +86,7 @@ fn rendered(config: &Map) -> String {
     yaml::to_block(&Value::Object(config.clone()), yaml::KeyOrder::Sorted)
 }
 
-/// `--replace`, `--apply`, all `-s`, all `-p`, in that order.
+/// `--replace`, `--apply`, all `-s`, all `-p`, `--restrict-roles`, in that order.
 async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Failure> {
     let mut config = stored.clone();
     let mut input_used = false;
@@ -105,6 +106,9 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
     }
     for assignment in context.options.texts("pg") {
         config_change::set_parameter(&mut config, &assignment)?;
+    }
+    if context.options.is_set("restrict-roles") {
+        primacy_config::own_roles::restrict(&mut config);
     }
     Ok(Edited {
         text: rendered(&config),

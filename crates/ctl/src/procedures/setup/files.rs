@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ipnet::IpNet;
 use itertools::Itertools;
-use primacy_config::Map;
+use primacy_config::{Map, own_roles};
 use primacy_model::NO_ARCHIVE;
 use serde_json::{Value, json};
 
@@ -237,7 +237,7 @@ pub(super) fn client_rules(clients: &[IpNet], method: &str) -> Vec<String> {
         .collect()
 }
 
-/// Puts the rules of the cluster's own roles before the present ones, and `last` after them. They name no host, so no join changes them.
+/// Puts the rules of the cluster's own roles before the present ones, and `last` after them.
 pub(super) fn with_access(
     mut settings: Value,
     record: &Record,
@@ -245,12 +245,11 @@ pub(super) fn with_access(
     user: &str,
 ) -> Map {
     let [superuser, replicator, router] = record.invitation.cluster.roles();
-    let rules = vec![
-        format!("local all {superuser} peer map=primacy-local"),
-        format!("local replication {replicator} peer map=primacy-local"),
-        format!("hostssl all {superuser},{replicator},{router} all cert map=primacy"),
-        format!("hostssl replication {replicator} all cert map=primacy"),
-    ];
+    let rules = own_roles::rules([superuser, replicator, router]);
+    // A backup or another site may have the rules of an earlier release.
+    if let Some(former) = settings.as_object_mut() {
+        own_roles::restrict(former);
+    }
     let mappings = vec![
         format!("primacy primacy-member {superuser}"),
         format!("primacy primacy-member {replicator}"),

@@ -67,7 +67,7 @@ pub(super) struct Inheritance {
 }
 
 impl Blueprint {
-    /// Returns the superuser, the replication role, and the role of routers. Over TLS, they can log in only with a certificate. So
+    /// Returns the superuser, the replication role, and the role of routers. Over TCP, they can log in only with a certificate. So
     /// they must not be roles that existing clients use.
     pub(super) fn roles(&self) -> [&'static str; 3] {
         match self.adoption {
