@@ -1,6 +1,7 @@
 use std::env;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -28,6 +29,9 @@ pub(super) fn renameable() -> impl Iterator<Item = &'static str> {
 
 /// Maximum time for `postgres --version`. A sleeping disk may need a few seconds.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The id of the user and the group without rights.
+const NOBODY: u32 = 65_534;
 
 pub(super) fn member_name(name: &str, _: Options) -> Result<(), String> {
     if name == STRICT_PLACEHOLDER {
@@ -106,14 +110,14 @@ impl<'a> Binaries<'a> {
     }
 
     /// Major version, as `PG_VERSION` has it: `15`, `9.6`.
-    pub(super) fn version(&self) -> Result<String, String> {
+    pub(super) fn version(&self, data_dir: Option<&Path>) -> Result<String, String> {
         let failed = |reason: String| format!("Failed to get postgres version: {reason}");
         let name = self.name("postgres");
         let postgres = self.find(&name).map_err(|_| {
             let place = Path::new(&self.dir).join(&name);
             failed(format!("there is no executable '{}'", place.display()))
         })?;
-        first_line(&postgres)
+        first_line(&postgres, data_dir)
             .as_deref()
             .and_then(major_version)
             .ok_or_else(|| failed(format!("'{} --version' prints none", postgres.display())))
@@ -173,7 +177,7 @@ pub(super) fn data_dir(text: &str, binaries: &Binaries<'_>) -> Result<(), String
             "data dir for the cluster is not empty, but doesn't contain \"{wal}\" directory"
         ));
     }
-    let binary = binaries.version()?;
+    let binary = binaries.version(Some(path))?;
     if binary != version {
         return Err(format!(
             "data_dir directory postgresql version ({version}) doesn't match with \
@@ -188,8 +192,16 @@ fn is_executable(path: &Path) -> bool {
 }
 
 /// Returns the output of `<program> --version`, waiting at most [`VERSION_TIMEOUT`].
-fn first_line(program: &Path) -> Option<String> {
-    let mut child = Command::new(program)
+///
+/// Another user may have written the file that names the program. So root runs it as the owner of `data_dir`, or else as nobody.
+fn first_line(program: &Path, data_dir: Option<&Path>) -> Option<String> {
+    let mut command = Command::new(program);
+    if let Some(path) = data_dir.filter(|_| rustix::process::geteuid().is_root()) {
+        let data = fs::metadata(path).ok()?;
+        let [user, group] = [data.uid(), data.gid()].map(|it| if it == 0 { NOBODY } else { it });
+        command.uid(user).gid(group);
+    }
+    let mut child = command
         .arg("--version")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

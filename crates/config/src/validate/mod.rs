@@ -61,7 +61,7 @@ pub fn silent_partners(local: &Value) -> Vec<String> {
 pub fn server_version(local: &Map) -> Result<u32, String> {
     let nothing = Map::new();
     let postgresql = local.get("postgresql").and_then(Value::as_object);
-    let version = files::Binaries::of(postgresql.unwrap_or(&nothing)).version()?;
+    let version = files::Binaries::of(postgresql.unwrap_or(&nothing)).version(None)?;
     let mut parts = version
         .split('.')
         .map(|part| part.parse::<u32>().unwrap_or(0));

@@ -1,13 +1,14 @@
-//! The user of a service. Root works in that user's directories only with that user's rights, so links there gain nothing.
+//! The user of a service. Root works in that user's directories with that user's rights, or through a [`Directory`], so links there gain nothing.
 
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use nix::unistd::{Gid, Uid, User, geteuid, initgroups, setresgid, setresuid};
 
+use super::directory::Directory;
 use crate::Failure;
 use crate::error::refuse;
 
@@ -90,16 +91,12 @@ impl Account {
         mode: u32,
     ) -> Result<(), Failure> {
         let write = || -> io::Result<()> {
-            let directory = path.parent().unwrap_or(Path::new("."));
-            create_directories(directory)?;
-            let mut file = tempfile::NamedTempFile::new_in(directory)?;
-            file.write_all(content.as_ref())?;
-            fchown(&file, Some(self.0.uid.into()), Some(self.0.gid.into()))?;
-            file.as_file()
-                .set_permissions(Permissions::from_mode(mode))?;
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-            File::open(directory)?.sync_all()
+            let directory = Directory::create(path.parent().unwrap_or(Path::new(".")))?;
+            directory.replace(path.file_name().unwrap_or_default(), |mut file| {
+                file.write_all(content.as_ref())?;
+                self.own(file)?;
+                file.set_permissions(Permissions::from_mode(mode))
+            })
         };
         write().map_err(Failure::file("write", path))
     }
@@ -107,13 +104,17 @@ impl Account {
     /// Creates a directory for this user. One with other content keeps its owner.
     pub(crate) fn provide(&self, path: &Path) -> Result<(), Failure> {
         let provide = || {
-            create_directories(path)?;
-            match Self::is_unused(path) {
-                true => lchown(path, Some(self.0.uid.into()), Some(self.0.gid.into())),
+            let directory = Directory::create(path)?;
+            match directory.is_unused() {
+                true => self.own(&directory.open_to_change()?),
                 false => Ok(()),
             }
         };
         provide().map_err(Failure::file("create", path))
+    }
+
+    fn own(&self, file: &File) -> io::Result<()> {
+        fchown(file, Some(self.0.uid.into()), Some(self.0.gid.into()))
     }
 
     /// Returns whether a directory is missing, or as empty as a new file system.
@@ -130,14 +131,4 @@ impl Drop for Assumed {
         // After a failure, the next step that needs root reports it.
         let _ = setresuid(ROOT.0, ROOT.0, ROOT.0).and_then(|()| setresgid(ROOT.1, ROOT.1, ROOT.1));
     }
-}
-
-/// The services must be able to enter the directories, whatever root's umask is.
-fn create_directories(path: &Path) -> io::Result<()> {
-    let missing: Vec<&Path> = path.ancestors().take_while(|it| !it.exists()).collect();
-    for directory in missing.into_iter().rev() {
-        fs::create_dir(directory)?;
-        fs::set_permissions(directory, Permissions::from_mode(0o755))?;
-    }
-    Ok(())
 }

@@ -1,6 +1,7 @@
 //! This host, for the commands that work on its files: its users and its member.
 
 mod account;
+mod directory;
 mod member;
 
 use std::fs::{File, TryLockError};
