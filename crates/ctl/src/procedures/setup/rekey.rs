@@ -27,7 +27,9 @@ use crate::procedures::steps::{Probe, Progress};
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const NEXT_STEPS: &str = "\
-Now run `primacy invite --address HOST | ssh HOST primacy join --rekey` from this host, in this order:
+First append this host's new all.pem to the CA files of HAProxy, Prometheus, and other clients of the REST API, and reload them.
+Otherwise their health checks fail, and HAProxy admits no client.
+Then run `primacy invite --address HOST | ssh HOST primacy join --rekey` from this host, in this order:
 1. for the other standbys, and with --witness for witnesses;
 2. for the leader;
 3. at once, with --router for the routers. Their clients wait from step 2 until then.
