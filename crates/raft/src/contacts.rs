@@ -29,6 +29,9 @@ pub(crate) struct Contacts {
     pub(crate) members: BTreeSet<String>,
     /// The hosts that have called this one. Any of them may get the votes, or replace the group, while this host is away.
     pub(crate) callers: BTreeSet<String>,
+    /// The hosts that a recovery has given up: see [`crate::given_up::call_lost_hosts`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) lost: BTreeSet<String>,
 }
 
 #[derive(Serialize, Deserialize)]

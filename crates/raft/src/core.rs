@@ -229,7 +229,9 @@ impl Core {
     /// Returns this member's vote, log position, and membership.
     pub(crate) fn standing(&self) -> Result<PersistentState, DiskError> {
         let incarnation = self.incarnation();
+        let lost = self.learned.lock().lost.clone();
         Ok(PersistentState {
+            lost,
             membership: self.membership(),
             applied: incarnation.replica.applied(),
             replaced: incarnation.replica.read(|state| state.replaced.clone()),

@@ -112,6 +112,9 @@ pub(crate) struct PersistentState {
     /// The replaced groups that the host has recorded. Unlike `replaced`, this does not mean that it is a member of the new group.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) given_up: BTreeSet<String>,
+    /// The hosts that were given up with those groups.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) lost: BTreeSet<String>,
     /// Why the member cannot store entries, although it responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) disk_failure: Option<String>,

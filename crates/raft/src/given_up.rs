@@ -6,11 +6,16 @@
 
 use std::collections::BTreeSet;
 
+use tokio::time::Instant;
+
 use crate::core::Core;
 use crate::disk::PersistentState;
 use crate::lineage::supersedes;
 use crate::log::blocking;
+use crate::message::Request;
 use crate::overview::Standing;
+use crate::peers::Lane;
+use crate::probes::PROBE_TIMEOUT;
 
 impl PersistentState {
     /// Returns all groups that the host knows to be replaced.
@@ -67,6 +72,29 @@ pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
             "given up",
             format!("raft: cannot record that a former store was given up: {error}"),
         );
+    }
+}
+
+/// Learns the given-up hosts from these answers, and calls them without waiting. Such a host does not know the hosts that have joined later,
+/// but it probes each caller. Hosts with a hand-written section ignore their callers.
+pub(crate) fn call_lost_hosts(core: &Core, answers: &[Standing]) {
+    if core.may_create {
+        return;
+    }
+    let mut learned = core.learned.lock();
+    let reported = answers.iter().flat_map(|it| &it.1).flat_map(|it| &it.lost);
+    learned.lost.extend(reported.cloned());
+    let is_unasked =
+        |host: &&String| **host != core.addr && answers.iter().all(|it| it.0 != **host);
+    for host in learned.lost.iter().filter(is_unasked).cloned() {
+        let (peers, deadline) = (core.peers.clone(), Instant::now() + PROBE_TIMEOUT);
+        tokio::spawn(async move {
+            drop(
+                peers
+                    .ask(&host, Lane::Calls, &Request::Probe, deadline)
+                    .await,
+            )
+        });
     }
 }
 

@@ -395,6 +395,7 @@ async fn ask_all(core: &Core) -> Vec<(String, Option<PersistentState>)> {
     core.announce_group();
     let mut answers = ask(core, core.contacts()).await;
     given_up::learn(core, &mut answers).await;
+    given_up::call_lost_hosts(core, &answers);
     let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
     core.learn_contacts(standings);
     answers

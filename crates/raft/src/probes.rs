@@ -12,7 +12,7 @@ use crate::message::{Reply, Request};
 use crate::peers::{Lane, Peers};
 
 /// Maximum time to wait for the response to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a host that is known to be silent. It allows for a new connection to a host that has returned.
 pub(crate) const SILENT_HOST_TIMEOUT: Duration = Duration::from_millis(300);

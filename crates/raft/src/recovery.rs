@@ -184,6 +184,7 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         lost.join(", "),
         core.addr
     );
+    core.learned.lock().lost.extend(lost.iter().cloned());
     *core.lock_successor() = Some(Successor {
         group: new,
         former,

@@ -330,6 +330,26 @@ async fn a_store_whose_name_was_lost_is_given_up_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_joined_after_the_recovery_ends_the_former_store() {
+    let mut group = TestGroup::started(1).await;
+    let heir = group.start_outside().await;
+    let former_config = group.joined_config(0);
+    group.stop(0).await;
+    recover_empty(&group, heir).await;
+    let new = TestGroup::new(1);
+    let config = crate::RaftConfig {
+        partner_addrs: vec![group.addrs[heir].clone()],
+        ..new.joined_config(0)
+    };
+    let later = crate::RaftNode::start(config).await.unwrap();
+    let knows_recovery = || !later.core().given_up.lock().is_empty() && later.core().is_outside();
+    eventually("news of the recovery", || knows_recovery().then_some(())).await;
+    group.stop(heir).await;
+    group.nodes[0] = Some(crate::RaftNode::start(former_config).await.unwrap());
+    wait_until_set_aside(&group, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_later_of_two_separate_recoveries_wins() {
     let mut group = TestGroup::started(2).await;
     group.wait_for_level().await;
