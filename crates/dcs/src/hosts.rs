@@ -12,6 +12,8 @@ use crate::{Change, Condition, Store, StoreError, Write};
 const PREFIX: &str = "/.primacy/hosts/";
 /// Follows the key of a host whose vote an operator has removed.
 const REMOVED: &str = "/removed";
+/// Follows the key of a lost host whose name `join` has given to another host. It outlasts that key.
+const REPLACED: &str = "/replaced";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
@@ -68,17 +70,31 @@ impl Host {
         was_removed: bool,
         deadline: Instant,
     ) -> Result<(), StoreError> {
-        let change = match was_removed {
-            true => Change::put("true", None),
-            false => Change::Delete,
-        };
-        write(
-            store,
-            format!("{PREFIX}{address}{REMOVED}"),
-            change,
-            deadline,
-        )
-        .await
+        mark(store, address, REMOVED, was_removed, deadline).await
+    }
+
+    pub async fn set_replaced(
+        store: &dyn Store,
+        address: &str,
+        is_replaced: bool,
+        deadline: Instant,
+    ) -> Result<(), StoreError> {
+        mark(store, address, REPLACED, is_replaced, deadline).await
+    }
+
+    /// Returns the host that has taken over `name` from the host at `address`.
+    pub async fn replacement(
+        store: &dyn Store,
+        address: &str,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<Host>, StoreError> {
+        let key = format!("{PREFIX}{address}{REPLACED}");
+        if store.read(&key, deadline).await?.entries.is_empty() {
+            return Ok(None);
+        }
+        let mut hosts = Host::all(store, deadline).await?.into_iter();
+        Ok(hosts.find(|it| it.address != address && it.label() == name))
     }
 
     pub async fn forget(
@@ -100,6 +116,26 @@ impl Host {
     pub fn label(&self) -> &str {
         self.name.as_ref().unwrap_or(&self.address)
     }
+}
+
+async fn mark(
+    store: &dyn Store,
+    address: &str,
+    suffix: &str,
+    is_set: bool,
+    deadline: Instant,
+) -> Result<(), StoreError> {
+    let change = match is_set {
+        true => Change::put("true", None),
+        false => Change::Delete,
+    };
+    write(
+        store,
+        format!("{PREFIX}{address}{suffix}"),
+        change,
+        deadline,
+    )
+    .await
 }
 
 async fn write(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use primacy_config::{DcsSection, LocalConfig};
-use primacy_dcs::{ClusterStore, Store, StoreError};
+use primacy_dcs::{ClusterStore, Host, Store, StoreError};
 use primacy_ha::{becomes_primary, rival};
 use primacy_model::{Cluster, ControlState, Initialize, Observation, chain};
 use primacy_net::HttpClient;
@@ -55,15 +55,7 @@ pub(super) async fn join(
     let store = group.map_or_else(|| scope.clone(), |group| scope.in_group(group));
     let budget = effective.global.retry_timeout;
     let mut read = async |store: &ClusterStore, accepts_refusal| {
-        first_view(
-            store,
-            &config.dcs,
-            budget,
-            accepts_refusal,
-            signals,
-            supervisor,
-        )
-        .await
+        first_view(store, config, budget, accepts_refusal, signals, supervisor).await
     };
     let Some(cluster) = read(&store, false).await else {
         return Ok(None);
@@ -126,6 +118,22 @@ pub(super) async fn join(
         has_new_scope: other_scope.is_some(),
         is_handed_over,
     }))
+}
+
+/// Returns the host to which `join` has given this member's name. While that host is off, this one would lock it out, with its vote.
+async fn replacement(
+    store: &ClusterStore,
+    config: &LocalConfig,
+    deadline: Instant,
+) -> Result<Option<Host>, StoreError> {
+    if let DcsSection::Raft(section) = &config.dcs
+        && section.is_generated()
+        && let Some(address) = &section.self_addr
+    {
+        let address = address.to_string().to_lowercase();
+        return Host::replacement(&**store.store(), &address, &config.name, deadline).await;
+    }
+    Ok(None)
 }
 
 /// Fails if an agent with this member's name responds.
@@ -197,7 +205,7 @@ fn check_other_scope(
 /// not read counts as empty.
 async fn first_view(
     store: &ClusterStore,
-    section: &DcsSection,
+    config: &LocalConfig,
     budget: Duration,
     accepts_refusal: bool,
     signals: &mut Signals,
@@ -206,18 +214,28 @@ async fn first_view(
     let mut waits = false;
     loop {
         let began = Instant::now();
-        let read = store.read(began + budget.max(STORE_RETRY_INTERVAL));
+        let read = async {
+            let deadline = began + budget.max(STORE_RETRY_INTERVAL);
+            Ok((
+                store.read(deadline).await?,
+                replacement(store, config, deadline).await?,
+            ))
+        };
         let result = tokio::select! {
             result = supervisor.keep_alive_during(read) => result,
             _ = signals.terminate.recv() => return None,
             _ = signals.interrupt.recv() => return None,
         };
         match result {
-            Ok(cluster) => return Some(cluster),
+            Ok((cluster, None)) => return Some(cluster),
+            Ok((_, Some(Host { address, .. }))) => tracing::warn!(
+                "this host was replaced by {address}, and does not start PostgreSQL. Disable this agent, or run `primacy forget {address}` if that host is gone"
+            ),
             Err(StoreError::Refused { .. }) if accepts_refusal => return Some(Cluster::default()),
             Err(error) => {
                 let error = chain(&error);
-                let reason = problems::unreachable_store(section, store.store().as_ref(), &error);
+                let reason =
+                    problems::unreachable_store(&config.dcs, store.store().as_ref(), &error);
                 let reason = supervisor.keep_alive_during(reason).await;
                 tracing::warn!("waiting for the store: {reason}");
             }

@@ -301,6 +301,9 @@ async fn take_part(
         || format!("the agent of {name} is not in the store. `journalctl -u primacy` has its log");
     let cluster = progress
         .wait(Some(AGENT_TIMEOUT), async || {
+            if votes::reuse_address(context, record).await.is_err() {
+                return Ok(Probe::Waiting(absent()));
+            }
             Ok(remote
                 .read(&target)
                 .await

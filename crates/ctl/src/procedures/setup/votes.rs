@@ -12,6 +12,21 @@ use crate::embedded::embedded;
 use crate::procedures::steps::Progress;
 use crate::procedures::voters;
 
+/// Lets the agent of a new host start at the address of a replaced one.
+pub(super) async fn reuse_address(context: &Context, record: &Record) -> Result<(), Failure> {
+    let address = voters::address(
+        &record.invitation.address,
+        record.invitation.cluster.store_port,
+    );
+    Ok(Host::set_replaced(
+        &*embedded(context)?.store(),
+        &address,
+        false,
+        store_deadline(),
+    )
+    .await?)
+}
+
 /// Returns whether the store survives the loss of a voter.
 pub(super) async fn settle(
     context: &Context,
@@ -43,6 +58,15 @@ pub(super) async fn settle(
         }
         let is_replaced =
             !seat.responds && (&host.name, host.is_witness) == (&own.name, own.is_witness);
+        if is_replaced {
+            Host::set_replaced(
+                &*embedded(context)?.store(),
+                &host.address,
+                true,
+                store_deadline(),
+            )
+            .await?;
+        }
         seat.leaves = is_replaced
             || (record.former_addresses.iter()).any(|it| voters::address(it, port) == host.address);
     }
