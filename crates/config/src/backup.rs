@@ -1,15 +1,28 @@
 //! The section `backup` of the cluster's configuration.
 
-use primacy_model::Timeline;
+use primacy_model::{BackupResults, Timeline};
 use serde_json::Value;
 
 use crate::tree::object;
 use crate::{Map, Warning};
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+const WEEKDAYS: [&str; 7] = [
+    "monday",
+    "tuesday",
+    "wednesday",
+    "thursday",
+    "friday",
+    "saturday",
+    "sunday",
+];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupConfig {
     /// The minute of the day, in UTC.
     pub daily: Option<u16>,
+    /// The day of the restore test. Monday is 0.
+    pub verify: Option<u8>,
+    pub results: BackupResults,
     /// Unix seconds, or 0.
     pub restored_at: i64,
     pub discarded_timeline: Option<Timeline>,
@@ -38,13 +51,35 @@ impl BackupConfig {
                     0
                 })
         });
+        let verify = get("verify").map(|value| {
+            value.as_str().and_then(Self::weekday).map_or_else(
+                || {
+                    warnings.push(Warning(
+                        "backup.verify is not a day such as sunday: restores are tested on Mondays"
+                            .into(),
+                    ));
+                    0
+                },
+                |it| it.0,
+            )
+        });
+        let results = get("results").and_then(|it| serde_json::from_value(it.clone()).ok());
         BackupConfig {
             daily,
+            verify,
+            results: results.unwrap_or_default(),
             restored_at: get("restored_at").and_then(Value::as_i64).unwrap_or(0),
             discarded_timeline: get("discarded_timeline")
                 .and_then(Value::as_u64)
                 .and_then(Timeline::known),
         }
+    }
+
+    /// Reads `sunday` or `Sun`. Returns the number and the name of the day.
+    pub fn weekday(text: &str) -> Option<(u8, &'static str)> {
+        (0..).zip(WEEKDAYS).find(|(_, name)| {
+            text.eq_ignore_ascii_case(name) || text.eq_ignore_ascii_case(&name[..3])
+        })
     }
 
     /// Reads `HH:MM`.

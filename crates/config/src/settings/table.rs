@@ -611,6 +611,10 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "daily" Unchecked(&Text), Unset, Live =>
                 "Time of the daily backup in UTC, such as `'03:00'`. `primacy backup enable` sets it. While it is set, the agents watch the repository.";
+            "verify" Unchecked(&Text), Unset, Live =>
+                "Day of the weekly restore test, such as `sunday`. It follows that day's backup. `primacy backup enable --verify` sets it.";
+            "results" Unchecked(&Map), Unset, Live =>
+                "The last restore test, the last failures, and the known damage in the repository. `primacy backup` and `primacy restore` write it.";
             "restored_at" Unchecked(&Integer), Unset, Live =>
                 "Unix time of the last `primacy restore --replace`, which sets it. Routers close the sessions from before.";
             "discarded_timeline" Unchecked(&Integer), Unset, Live =>

@@ -113,7 +113,7 @@ kinds! {
     Restored "member.restored" Warning: "A point-in-time restore has reached its target, and does not lead by itself, because the store describes later data."
         => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
     LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
-        => "On that member's host, run `psql -h LEADER -f load.sql` in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
+        => "On that member's host, run the command in the text as `postgres`, in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
     StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots and the history."
         => "Correct what the error in the text names. The agent keeps trying.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
@@ -195,7 +195,7 @@ kinds! {
         => "Mount the same storage on all members, or use `primacy backup enable`. If another program collects the files from each host, acknowledge the problem.";
     ArchiveGap "archive.gap" Critical: "WAL of a former primary is in no archive, so earlier backups cannot be restored to a later time. It is reported for a day, or until `restore_command` returns the WAL, a backup of `backup.daily` ends, or the agent restarts."
         => "Take a new base backup. If the former primary returns, its agent archives the files that it has.";
-    ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore would follow it."
+    ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore onto new hosts may need `--timeline`."
         => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
     BackupMissing "backup.missing" Warning:
@@ -210,11 +210,26 @@ kinds! {
     BackupDamaged "backup.damaged" Critical:
         "pgBackRest has found pages with a wrong checksum in the last backup, so the server that it copied is damaged too. No backup expires meanwhile."
         => "`pgbackrest info --set` names the files. Switch over to a member that can read them, reinitialize the former leader, and run `primacy backup run --full`.";
+    BackupBroken "backup.broken" Critical:
+        "The last backup cannot be restored: its manifest or that of its full backup is gone, or a restore or a test has met damaged files."
+        => "Run `primacy backup run --full` on the leader's host, or wait for the timer.";
+    BackupNoArchive "backup.no-archive" Critical:
+        "`backup.daily` is set, but the primary does not archive its WAL with pgBackRest. New commits cannot be restored, and no backup is taken."
+        => "Run `primacy backup enable --daily HH:MM` on the leader's host. To do without these backups, remove `backup.daily`.";
+    BackupFailed "backup.failed" Warning:
+        "The last `primacy backup run` has failed."
+        => "Correct the cause, and run `primacy backup run` on the leader's host.";
+    BackupTestFailed "backup.test-failed" Warning:
+        "The last `primacy backup verify` has failed."
+        => "Correct the cause, and run `primacy backup verify` on a standby's host.";
+    BackupUntested "backup.untested" Warning:
+        "`backup.verify` is set, and no restore test has passed for nine days."
+        => "Run `primacy backup verify` on a standby's host, and check `systemctl status primacy-backup.timer` on all members.";
     BackupUnusedCopy "backup.unused-copy" Warning:
         "A restore has failed more than an hour ago, and its copy still takes room beside the data directory."
         => "Repeat the restore, or delete the directory.";
     BackupUnreachable "backup.unreachable" Warning:
-        "A member does not find the cluster's stanza in pgBackRest's repository. As the leader, it could neither archive nor take backups."
+        "A member does not find the cluster's stanza in pgBackRest's repository, or cannot write to its directory or to `lock-path`. As the leader, it could neither archive nor take backups."
         => "Compare its `pgbackrest.conf` and its mounts with those of the other members.";
     UpgradeKept "upgrade.kept" Warning: "A member stays stopped with the data from before a major upgrade. It cannot lead, and its slot retains WAL."
         => "Run `primacy upgrade --finish`. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
