@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use primacy_model::{SystemIdentifier, Timeline};
-use primacy_postgres::Server;
+use primacy_postgres::{Conninfo, Server};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -21,9 +21,16 @@ pub(crate) fn spawn(server: &Server, snapshots: &Snapshots) {
 
 async fn follow_progress(server: Server, mut snapshots: Snapshots) {
     while snapshots.changed().await.is_ok() {
-        let view = snapshots.borrow_and_update().view.clone();
-        if let Some(view) = view {
-            server.set_archived_by_leader(view.status.archived.clone());
+        let status = Arc::clone(&snapshots.borrow_and_update());
+        if let Some(view) = &status.view {
+            let has_same_data = view.initialize.system_identifier()
+                == status.observation.system_identifier.as_ref();
+            let leader = view
+                .leader_member()
+                .filter(|it| has_same_data && it.name != status.name);
+            let address = leader.and_then(|it| it.data.connection());
+            let address = address.map(|it| Conninfo::new(&it.host, it.port, ""));
+            server.set_archived_by_leader(view.status.archived.clone(), address);
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Gets the WAL into the archive that PostgreSQL alone would lose in a change of the primary.
 //!
 //! A new primary has PostgreSQL archive the WAL of its predecessors (`inherit`, `queue`). A former primary keeps its own waiting files
-//! (`keep`), and runs the operator's commands for them (`backlog`). So either member suffices, and both must tolerate duplicates.
+//! (`keep`, `moving`), and runs the operator's commands for them (`backlog`). So either member suffices, and both must tolerate duplicates.
 
 mod backlog;
 mod file;
 mod gap;
 mod inherit;
 mod keep;
+mod moving;
 mod queue;
 mod status;
 mod timelines;

@@ -101,6 +101,8 @@ pub(crate) struct Memory {
     pub(crate) archived: Option<ArchivedWal>,
     /// The progress of the archive that was last seen in `/status`.
     pub(crate) archived_by_leader: Option<ArchivedWal>,
+    /// The address of the leader, if that is another member.
+    pub(crate) archiving_leader: Option<crate::Conninfo>,
     /// How many kept WAL files still wait for the archive, and their directory.
     pub(crate) archive_backlog: Option<(usize, PathBuf)>,
     /// The number of lost commits that this agent has counted.

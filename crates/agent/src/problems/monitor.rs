@@ -234,7 +234,7 @@ impl Monitor {
         let refusal = (memory.costly.as_ref()).and_then(|it| it.superuser_refusal.as_ref());
         findings.extend(refusal.map(|error| server::rewind_refused(name, &settings, error)));
         let last_backup = memory.backups.last_backup();
-        findings.extend(server::archive_gap(name, &self.server, last_backup));
+        findings.extend(server::archive_gap(&status, &self.server, last_backup));
         let archiver = survey.and_then(|it| it.archiver.as_ref());
         if let Some(mut problem) = archiver.and_then(|it| server::archive_fails(name, it)) {
             if let Some(error) = server::archive_error(&self.collected_log().await) {

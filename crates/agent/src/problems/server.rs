@@ -166,16 +166,31 @@ pub(super) fn archive_fails(member: &str, archiver: &Archiver) -> Option<Problem
 
 /// Returns the problem of the newest gap in the archive, unless a backup has ended since it was found.
 pub(super) fn archive_gap(
-    member: &str,
+    status: &StatusSnapshot,
     server: &Server,
     last_backup: Option<Timestamp>,
 ) -> Option<Problem> {
+    if let Some(end) = last_backup {
+        server.end_archive_gaps(end);
+    }
     let gap = server.archive_gaps().pop()?;
+    let mut reports =
+        (status.view.iter().flat_map(|it| &it.members)).flat_map(|it| &it.data.problems);
+    let keeper = reports.find(|it| {
+        *it.member != *status.name && it.is_about(ProblemKind::ArchiveFails, Problem::KEPT_WAL)
+    });
+    let remedy = match keeper {
+        Some(it) => format!(
+            " until {} has archived the WAL that it keeps. Repair the archive, and keep that member's disk and agent",
+            it.member
+        ),
+        None => ". Make a new base backup".into(),
+    };
     let text = format!(
-        "WAL files {} to {} are in no archive: recovery to a later point is impossible. Make a new base backup",
+        "WAL files {} to {} are in no archive: recovery to a later point is impossible{remedy}",
         gap.first, gap.last
     );
-    (last_backup < Some(gap.found_at)).then(|| Problem::new(ProblemKind::ArchiveGap, member, text))
+    Some(Problem::new(ProblemKind::ArchiveGap, &status.name, text))
 }
 
 /// Returns how the archive command last ended, if the log shows that. The command and its output may contain credentials.
@@ -508,7 +523,14 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
             self.report(ProblemKind::RestoreFails, text);
         }
         if let Some((count, directory)) = server.archive_backlog() {
-            self.report(ProblemKind::ArchiveFails, format!("{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error. If the archive has the same files, delete that directory", self.name, directory.display()));
+            let text = format!(
+                "{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error. It frees their space when the archive accepts them. If every repository has the same files, delete that directory",
+                self.name,
+                directory.display()
+            );
+            self.found.push(
+                Problem::new(ProblemKind::ArchiveFails, self.name, text).about(Problem::KEPT_WAL),
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Archives the WAL files that this member has kept beside its data directory.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,10 +8,12 @@ use primacy_model::{ArchivedWal, Lsn};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::keep::{KEEPING, KEPT, beside, directory};
+use super::file::Push;
+use super::keep::{KEEPING, KEPT, directories};
 use super::status::{status, waiting};
 use super::timelines::{ClusterHistory, history_before, newest_history};
 use super::{CHECK_TIMEOUT, describe};
+use crate::backup_label::is_backup;
 use crate::unfinished::Unfinished;
 use crate::{Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient, files};
 
@@ -31,11 +34,14 @@ impl Server {
         self.memory(|memory| memory.archive_backlog.clone())
     }
 
-    /// Records the progress of the archive that `/status` shows.
-    pub fn set_archived_by_leader(&self, archived: Option<ArchivedWal>) {
+    /// Records the progress of the archive that `/status` shows, and the address of the leader if that is another member.
+    pub fn set_archived_by_leader(&self, archived: Option<ArchivedWal>, leader: Option<Conninfo>) {
         let is_due = self.memory(|memory| {
+            memory.archiving_leader = leader;
             let before = std::mem::replace(&mut memory.archived_by_leader, archived);
-            memory.archive_backlog.is_some() && before != memory.archived_by_leader
+            let [old, new] =
+                [&before, &memory.archived_by_leader].map(|it| Some(it.as_ref()?.timeline));
+            old != new || memory.archive_backlog.is_some() && before != memory.archived_by_leader
         });
         if is_due {
             KEPT.notify_one();
@@ -51,13 +57,11 @@ impl Server {
             cancel: until.cancel.clone(),
         };
         let archived = async {
-            match self.kept_wal(deadline).await? {
-                Some(kept) => {
-                    let history = self.history_of(source, deadline).await?;
-                    self.archive_kept(&kept, &history, &until).await
-                }
-                None => Ok(()),
+            for kept in self.kept_wal(deadline).await? {
+                let history = self.history_of(source, deadline).await?;
+                self.archive_kept(&kept, &history, true, &until).await?;
             }
+            Ok::<_, Error>(())
         };
         if let Err(error) = archived.await {
             tracing::warn!(
@@ -91,60 +95,97 @@ impl Server {
         }
     }
 
-    /// Archives the WAL files that this member kept, if its data are those of the cluster again.
+    /// Archives the WAL files that this member kept. Until its data is that of the cluster again, the leader's history selects them.
     ///
     /// Errors: the first failure, with the directory of the files that are left.
     pub async fn archive_kept_wal(&self) -> Result<(), Error> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let Some(kept) = self.kept_wal(deadline).await? else {
-            self.memory(|memory| memory.archive_backlog = None);
-            return Ok(());
+        let leader = self.memory(|memory| memory.archiving_leader.clone());
+        let read = |data_dir: &Path| {
+            // The files in a backup are its source's. A new copy gets its control file last.
+            let is_own = data_dir.join("global/pg_control").exists() && !is_backup(data_dir);
+            Ok((
+                is_own && waiting(&data_dir.join("pg_wal")).is_ok_and(|it| !it.is_empty()),
+                WalMarker::Diverged.is_set(data_dir) || WalMarker::FormerPrimary.is_set(data_dir),
+                Unfinished::Rewind.is_marked(data_dir),
+            ))
         };
-        let control = self.control_file(deadline).await?.data;
-        let stopped = !self.process(deadline).await?.is_alive();
-        if stopped && control.state.is_a_primarys() {
+        let (has_waiting, is_marked, is_rewinding) = self
+            .in_data_dir("reading archive_status", deadline, read)
+            .await?;
+        if self.kept_wal(deadline).await?.is_empty() {
+            self.memory(|memory| memory.archive_backlog = None);
+            if !has_waiting || leader.is_none() {
+                return Ok(());
+            }
+        }
+        if is_rewinding {
             return Ok(());
         }
-        let history = self
-            .in_data_dir("reading the timeline history", deadline, move |data_dir| {
-                let uncertain = WalMarker::Diverged.is_set(data_dir)
-                    || WalMarker::FormerPrimary.is_set(data_dir)
-                    || Unfinished::Rewind.is_marked(data_dir);
-                match uncertain {
-                    true => Ok(None),
-                    false => newest_history(&data_dir.join("pg_wal")).map(Some),
-                }
-            })
-            .await?;
-        match history {
-            Some(history) => {
-                let until =
-                    OperationLimit::deadline(Instant::now() + Duration::from_secs(24 * 3600));
-                self.archive_kept(&kept, &history, &until).await
+        let was_primary = self
+            .control_file(deadline)
+            .await?
+            .data
+            .state
+            .is_a_primarys();
+        let has_rejoined = !is_marked && (!was_primary || self.process(deadline).await?.is_alive());
+        let until = OperationLimit::deadline(Instant::now() + Duration::from_secs(24 * 3600));
+        let history = match leader {
+            _ if has_rejoined => {
+                let read = |data_dir: &Path| newest_history(&data_dir.join("pg_wal"));
+                self.in_data_dir("reading the timeline history", deadline, read)
+                    .await?
             }
-            None => Ok(()),
+            Some(leader) => {
+                // Other problems report a leader that cannot be reached.
+                let Ok(history) = self.history_of(&leader, deadline).await else {
+                    return Ok(());
+                };
+                if has_waiting {
+                    self.relieve_disk(&history, until.deadline).await?;
+                }
+                history
+            }
+            None => return Ok(()),
+        };
+        let mut result = Ok(());
+        for kept in self.kept_wal(until.deadline).await? {
+            result = result.and(
+                self.archive_kept(&kept, &history, has_rejoined, &until)
+                    .await,
+            );
         }
+        result
     }
 
-    /// The directory with the kept WAL files of this cluster, if there is one.
-    async fn kept_wal(&self, deadline: Instant) -> Result<Option<PathBuf>, Error> {
-        let data_dir = self.settings().data_dir.clone();
-        let place = beside(&data_dir);
-        let exists = self.disk("looking for kept WAL", deadline, move || Ok(place.exists()));
-        if !exists.await? {
-            return Ok(None);
+    /// Returns the directories with the kept WAL files of this cluster.
+    async fn kept_wal(&self, deadline: Instant) -> Result<Vec<PathBuf>, Error> {
+        let has_any =
+            |data_dir: &Path| {
+                Ok((directories(data_dir, None).iter())
+                    .any(|it| it.parent().is_some_and(Path::exists)))
+            };
+        if !self
+            .in_data_dir("looking for kept WAL", deadline, has_any)
+            .await?
+        {
+            return Ok(Vec::new());
         }
-        let control = self.control_file(deadline).await?.data;
-        let kept = directory(&data_dir, control.system_identifier.as_ref());
-        let place = kept.clone();
-        let exists = self.disk("looking for kept WAL", deadline, move || Ok(place.exists()));
-        Ok(exists.await?.then_some(kept))
+        let system = self.control_file(deadline).await?.data.system_identifier;
+        self.in_data_dir("looking for kept WAL", deadline, move |data_dir| {
+            let places = directories(data_dir, system.as_ref()).into_iter();
+            Ok(places.filter(|it| it.exists()).collect())
+        })
+        .await
     }
 
+    /// If this member has not `adopted` the history, its own data may still prevail. It then archives only WAL from before the history's
+    /// last timeline, and discards nothing.
     async fn archive_kept(
         &self,
         kept: &Path,
         history: &ClusterHistory,
+        adopted: bool,
         until: &OperationLimit,
     ) -> Result<(), Error> {
         let Ok(_archiving) = ARCHIVING.try_lock() else {
@@ -153,36 +194,45 @@ impl Server {
         let control = self.control_file(until.deadline).await?;
         let segment_size = self.segment_size(until.deadline).await?;
         let commands = self.archive_commands(until.deadline).await;
-        // Many commands fail for a file that is already there. Without restore_command, only the leader's report shows that.
+        // Many commands fail for a file that is already there. The leader's report shows that the archive has accepted it.
         let leaders = self.memory(|memory| memory.archived_by_leader.clone());
         let leaders = leaders.filter(|it| {
-            !commands.can_restore()
-                && it.timeline == history.timeline
+            it.timeline == history.timeline
                 && Some(&it.system) == control.data.system_identifier.as_ref()
         });
         let is_duplicate = |file: &str| {
             let known = leaders.as_ref().zip(history.position(file, segment_size));
             known.is_some_and(|(it, start)| (it.since..it.until).contains(&Lsn(start)))
         };
+        let is_needed = |file: &str| history.position(file, segment_size).is_some();
         let (listed, history) = (kept.to_owned(), history.clone());
         let files = self
             .disk("reading kept WAL", until.deadline, move || {
                 let judge = |file: String| {
                     let own = history_before(&listed, &file);
                     let included = history.includes(&file, own.as_deref(), segment_size);
-                    (file, included)
+                    let is_earlier = file < format!("{:08X}", history.timeline.0);
+                    (file, included.filter(|it| adopted || *it && is_earlier))
                 };
                 Ok(waiting(&listed)?.into_iter().map(judge).collect::<Vec<_>>())
             })
             .await?;
         let report = |count: usize| {
-            let backlog = (count > 0).then(|| (count, kept.to_owned()));
-            self.memory(|memory| memory.archive_backlog = backlog);
+            self.memory(|memory| match count {
+                0 => drop(memory.archive_backlog.take_if(|it| it.1 == kept)),
+                _ => memory.archive_backlog = Some((count, kept.to_owned())),
+            });
         };
         // A command that hangs fails only after minutes.
         report(files.len());
         let (mut failures, mut left, mut first) = (0, 0, None);
-        for (file, included) in files {
+        let mut files = VecDeque::from_iter(
+            files
+                .into_iter()
+                .map(|(file, included)| (file, included, false)),
+        );
+        let mut accepts_others = false;
+        while let Some((file, included, is_repeated)) = files.pop_front() {
             let archived = match included {
                 _ if failures == MAX_FAILURES => Ok(false),
                 None => Ok(false),
@@ -195,15 +245,33 @@ impl Server {
                 Some(true) => {
                     let archive = self.archive_file(&commands, kept, &file, until).await;
                     match archive {
-                        Ok(()) => {
+                        Ok(Push::Accepted) => {
                             tracing::info!("archived WAL file {file}");
+                            accepts_others = true;
                             Ok(true)
                         }
-                        Err(_) if is_duplicate(&file) => {
+                        Ok(Push::MaybeDuplicate(_))
+                            if is_duplicate(&file)
+                                || !is_needed(&file)
+                                || is_repeated && accepts_others =>
+                        {
+                            tracing::info!("the archive already has WAL file {file}");
+                            Ok(true)
+                        }
+                        // The other files show whether the archive works.
+                        Ok(Push::MaybeDuplicate(_)) if !is_repeated => {
+                            files.push_back((file, included, true));
+                            continue;
+                        }
+                        Err(_) if !commands.can_restore() && is_duplicate(&file) => {
                             tracing::info!("the leader has archived WAL file {file}");
                             Ok(true)
                         }
-                        Err(error) => Err(error),
+                        Err(error @ Error::Command(_)) => {
+                            accepts_others = false;
+                            Err(error)
+                        }
+                        Ok(Push::MaybeDuplicate(error)) | Err(error) => Err(error),
                     }
                 }
             };

@@ -1,4 +1,7 @@
-//! Archives one file with the operator's commands, unless the archive already has it.
+//! Archives one file with the operator's commands.
+//!
+//! Only the success of `archive_command` proves that a file is archived. A command with two destinations may write to one and then fail,
+//! and `restore_command` reads from either.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -8,7 +11,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::run_command;
-use crate::{Error, OperationLimit, Server};
+use crate::backup::Repository;
+use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Maximum run time of one archive or restore command. A large segment may take minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
@@ -20,9 +24,21 @@ pub(super) struct Commands {
 }
 
 impl Commands {
+    /// Returns whether the command may fail only because the archive already has a file. pgBackRest never does.
+    fn may_refuse_duplicates(&self) -> bool {
+        !Repository::new("", &self.archive).is_archive
+    }
+
     pub(super) fn can_restore(&self) -> bool {
         !self.restore.is_empty()
     }
+}
+
+/// The result of `archive_command`, unless it has certainly failed.
+pub(super) enum Push {
+    Accepted,
+    /// It has failed, but `restore_command` returns the same file. That is harmless if the archive accepts other files.
+    MaybeDuplicate(Error),
 }
 
 impl Server {
@@ -38,7 +54,7 @@ impl Server {
         }
     }
 
-    /// Archives one file, unless the archive has it. An archive command may overwrite what is there, so a different file of
+    /// Archives one file. An archive command may overwrite what is there, so a different file of
     /// this name is an error.
     pub(super) async fn archive_file(
         &self,
@@ -46,7 +62,7 @@ impl Server {
         wal: &Path,
         file: &str,
         until: &OperationLimit,
-    ) -> Result<(), Error> {
+    ) -> Result<Push, Error> {
         if commands.archive.is_empty() {
             return Err(Error::Configuration("archive_command is empty".into()));
         }
@@ -55,18 +71,22 @@ impl Server {
             deadline: until.deadline.min(Instant::now() + COMMAND_TIMEOUT),
             cancel: until.cancel.clone(),
         };
-        match self.look_up(commands, wal, file, wal, &until).await? {
-            Archived::Same => return Ok(()),
-            Archived::Different => {
-                return Err(Error::NotPossible(format!(
-                    "the archive already has a different file {file}: remove the wrong one of the two"
-                )));
-            }
-            // An interrupted archive command leaves an incomplete file, and may replace it when it is run again.
-            Archived::Incomplete | Archived::NotReturned | Archived::Unknown => {}
+        let found = self.look_up(commands, wal, file, wal, &until).await?;
+        // An interrupted archive command leaves an incomplete file, and may replace it when it is run again.
+        if found == Archived::Different {
+            return Err(Error::NotPossible(format!(
+                "the archive already has a different file {file}: remove the wrong one of the two"
+            )));
         }
-        run_command(&commands.archive, file, data_dir, wal, &until).await?;
-        Ok(())
+        match run_command(&commands.archive, file, data_dir, wal, &until).await {
+            Ok(()) => Ok(Push::Accepted),
+            Err(error @ CommandError::Failed { .. })
+                if found == Archived::Same && commands.may_refuse_duplicates() =>
+            {
+                Ok(Push::MaybeDuplicate(error.into()))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Compares a file in `wal` with the archive's, which is fetched to a directory in `scratch`.

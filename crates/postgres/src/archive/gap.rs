@@ -48,6 +48,11 @@ impl Server {
         FOUND.notify_one();
     }
 
+    /// Forgets the gaps that were found before the end of a backup.
+    pub fn end_archive_gaps(&self, backup: Timestamp) {
+        self.memory(|memory| memory.archive_gaps.retain(|it| it.found_at > backup));
+    }
+
     /// Returns the gaps, the newest last. Omits WAL for which a leader has become responsible.
     pub fn archive_gaps(&self) -> Vec<ArchiveGap> {
         self.memory(|memory| {

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::file::Push;
 use super::status::{mark_done, status, waiting};
 use super::timelines::{is_segment, segment_start};
 use super::{CHECK_TIMEOUT, describe};
@@ -68,8 +69,8 @@ impl Server {
     }
 
     /// Copies the WAL files of a former primary that wait for the archive to a place that survives a rewind and a new copy.
-    /// Files that do not fit on the disk are archived at once if the server is stopped. Logs one error that names the files
-    /// that are lost.
+    /// Files that do not fit on the disk are archived at once if the server is stopped, or else moved. Logs one error that
+    /// names the files that are lost.
     pub(crate) async fn keep_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
         let _keeping = KEEPING.lock().await;
         let kept = self.copy_unarchived_wal(until).await;
@@ -160,6 +161,9 @@ impl Server {
             left = self.archive_in_place(left, &mut problem, until).await?;
         }
         if !left.is_empty() {
+            left = self.move_unneeded(left, false, until.deadline).await?;
+        }
+        if !left.is_empty() {
             self.report_lost(&left, &problem, segment_size);
         }
         Ok(())
@@ -211,9 +215,11 @@ impl Server {
     ) -> Result<Vec<String>, Error> {
         let commands = self.archive_commands(until.deadline).await;
         let wal = self.settings().data_dir.join("pg_wal");
+        let mut doubtful = Vec::new();
         for (index, file) in files.iter().enumerate() {
             match self.archive_file(&commands, &wal, file, until).await {
-                Ok(()) => {
+                Ok(Push::MaybeDuplicate(_)) => doubtful.push(file.clone()),
+                Ok(Push::Accepted) => {
                     let (wal, file) = (wal.clone(), file.clone());
                     let done = move || mark_done(&wal, &file).map_err(Error::file("mark", file));
                     self.disk("writing archive_status", until.deadline, done)
@@ -222,16 +228,16 @@ impl Server {
                 Err(error) if error.is_cancelled() => return Err(error),
                 Err(error) => {
                     *problem = format!("{problem}; {}", describe(&error));
-                    return Ok(files[index..].to_vec());
+                    return Ok([&doubtful[..], &files[index..]].concat());
                 }
             }
         }
-        Ok(Vec::new())
+        Ok(doubtful)
     }
 }
 
 /// `/var/lib/postgresql/15/main.unarchived`
-pub(super) fn beside(data_dir: &Path) -> PathBuf {
+fn beside(data_dir: &Path) -> PathBuf {
     let mut name = data_dir.as_os_str().to_owned();
     name.push(".unarchived");
     PathBuf::from(name)
@@ -243,8 +249,16 @@ pub(super) fn directory(data_dir: &Path, cluster: Option<&SystemIdentifier>) -> 
     beside(data_dir).join(cluster)
 }
 
+/// Returns that place, and one on the disk of the WAL if `pg_wal` is a link. May block on disk I/O.
+pub(super) fn directories(data_dir: &Path, cluster: Option<&SystemIdentifier>) -> Vec<PathBuf> {
+    let wal = data_dir.join("pg_wal");
+    let target = wal.canonicalize().ok().filter(|_| wal.is_symlink());
+    let neighbors = [data_dir].into_iter().chain(target.as_deref());
+    neighbors.map(|it| directory(it, cluster)).collect()
+}
+
 /// Creates the directories, and returns how much of the disk must stay free: a rewind or a new copy needs space as well.
-fn prepare(kept: &Path) -> io::Result<u64> {
+pub(super) fn prepare(kept: &Path) -> io::Result<u64> {
     std::fs::create_dir_all(kept.join("archive_status"))?;
     sync(kept)?;
     Ok(free(kept)? / 2)
@@ -261,17 +275,21 @@ pub(super) fn sync(directory: &Path) -> io::Result<()> {
 
 /// Copies a file, durably, and marks it as archived in the data directory.
 fn keep(wal: &Path, kept: &Path, file: &str, reserve: u64) -> io::Result<()> {
-    let history = format!("{}.history", file.get(..8).unwrap_or_default());
-    for name in [history.as_str(), file] {
-        match copy(wal, kept, name, reserve) {
-            Err(error) if name != file && error.kind() == io::ErrorKind::NotFound => {}
-            copied => copied?,
-        }
-    }
+    copy_history(wal, kept, file)?;
+    copy(wal, kept, file, reserve)?;
     File::create(status(kept, file, "ready"))?.sync_all()?;
     sync(kept)?;
     sync(&kept.join("archive_status"))?;
     mark_done(wal, file)
+}
+
+/// Copies the history of a file's timeline, if there is one.
+pub(super) fn copy_history(wal: &Path, kept: &Path, file: &str) -> io::Result<()> {
+    let history = format!("{}.history", file.get(..8).unwrap_or_default());
+    match copy(wal, kept, &history, 0) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        copied => copied,
+    }
 }
 
 fn copy(wal: &Path, kept: &Path, file: &str, reserve: u64) -> io::Result<()> {

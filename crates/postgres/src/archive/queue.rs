@@ -2,7 +2,7 @@
 //!
 //! The archiver works with every command and library, but repeats a failing file forever. Commands such as `test ! -f … && cp` fail for
 //! a file that the former primary has archived. So the files are parked after a failure, and the primary's own WAL passes them.
-//! `restore_command` then shows whether the archive has the file. Without one, the only sign is an archive that accepts other files.
+//! A file counts as a duplicate only if the archive accepts other files meanwhile, and `restore_command`, if there is one, returns it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,9 +52,9 @@ enum Verdict {
 
 fn verdict(archived: Archived, refusals: u32) -> Verdict {
     match archived {
-        Archived::Same => Verdict::IsArchived,
         Archived::Different => Verdict::Conflicts,
         _ if refusals < MAX_REFUSALS => Verdict::Queue,
+        Archived::Same => Verdict::IsArchived,
         Archived::Unknown => Verdict::AssumeArchived,
         Archived::Incomplete | Archived::NotReturned => Verdict::IsRefused,
     }
@@ -70,6 +70,7 @@ impl Server {
             false => Arc::clone(&inheritance.files),
         };
         let (mut next, mut failure) = (0, None::<Failure>);
+        let mut refuses_duplicates = false;
         loop {
             next = self.first_pending(&files, next).await?;
             if next == files.len() {
@@ -83,17 +84,23 @@ impl Server {
                 true => &files[index..],
                 false => &files[index..=index],
             };
-            match verdict(self.look_up_inherited(file).await, refusals) {
+            let archived = self.look_up_inherited(file).await;
+            let is_same = archived == Archived::Same;
+            match verdict(archived, refusals) {
+                // Each trial costs two WAL files.
+                Verdict::Queue if is_same && refuses_duplicates => {}
                 Verdict::Queue => {
-                    let batch = if goes_back {
+                    let batch = if goes_back || is_same {
                         &files[index..=index]
                     } else {
                         &files[next..]
                     };
                     failure = self.try_again(&files, batch, failure).await?;
-                    continue;
+                    if failure.is_some() || !is_same {
+                        continue;
+                    }
                 }
-                Verdict::IsArchived => {}
+                Verdict::IsArchived => refuses_duplicates = true,
                 Verdict::AssumeArchived => {
                     tracing::warn!(
                         "the archive accepts other files, but not {file}: assuming that the former primary has archived it. With a \
@@ -297,9 +304,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_shows_a_duplicate_only_without_restore_command() {
+    fn a_failure_shows_a_duplicate_only_while_the_archive_accepts_other_files() {
         for (archived, refusals, expected) in [
-            (Archived::Same, 0, Verdict::IsArchived),
+            (Archived::Same, 1, Verdict::Queue),
+            (Archived::Same, 2, Verdict::IsArchived),
             (Archived::Different, 0, Verdict::Conflicts),
             (Archived::Unknown, 1, Verdict::Queue),
             (Archived::Unknown, 2, Verdict::AssumeArchived),
