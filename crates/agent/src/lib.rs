@@ -18,6 +18,7 @@ mod jobs;
 pub mod journal;
 pub mod logging;
 mod member_addresses;
+mod overload;
 mod panics;
 pub mod peers;
 pub mod pending_restarts;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::answer::Answer;
 use super::peer_tests::PeerTests;
 use super::{Api, profile};
+use crate::overload::unless_overloaded;
 use crate::problems::CheckRequest;
 use crate::request::Request;
 
@@ -89,8 +90,12 @@ impl Api {
                 None => self.test(is_set("profile"), is_set("routine")).await,
             }
         };
-        match tokio::time::timeout(TIMEOUT, tests).await {
-            Ok(Some(document)) => Ok(Answer::json(200, document)),
+        match tokio::time::timeout(TIMEOUT, unless_overloaded(Box::pin(tests))).await {
+            Ok(Some(Some(document))) => Ok(Answer::json(200, document)),
+            Ok(None) => Err(Answer::text(
+                503,
+                "its CPU is overloaded, so it runs no tests",
+            )),
             _ => Err(Answer::text(503, "the tests did not end in time")),
         }
     }

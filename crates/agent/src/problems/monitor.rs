@@ -20,6 +20,7 @@ use super::list::{Change, ProblemList};
 use super::{server, steps, store, writes};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
+use crate::overload::{self, unless_overloaded};
 use crate::peers::route;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
@@ -186,7 +187,7 @@ impl Monitor {
                 self.server.try_writes(Instant::now() + TRIAL_TIMEOUT).await;
             }
         };
-        let ((of_store, majority), disk, (), ()) = tokio::join!(
+        let ((of_store, majority), disk, _, _) = tokio::join!(
             store::problems(
                 &status,
                 &effective.local.dcs,
@@ -194,8 +195,10 @@ impl Monitor {
                 self.node.as_ref()
             ),
             self.server.disk_space(deadline()),
-            self.examine_server(memory, &status, &effective, is_check),
-            trials,
+            unless_overloaded(Box::pin(
+                self.examine_server(memory, &status, &effective, is_check)
+            )),
+            unless_overloaded(trials),
         );
         memory
             .backups
@@ -218,6 +221,7 @@ impl Monitor {
             server::problems(&status, &self.server, survey, disk.as_ref()),
             writes::problems(&status, &trials),
             steps::problems(&status),
+            Vec::from_iter(overload::problem(name)),
             certificates.problems(name, scope, wall),
             expiry::of_routers(scope, &self.routers.statuses(), wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
@@ -518,6 +522,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         status.job.is_some(),
         status.may_have_diverged,
         status.watchdog_failed,
+        overload::is_overloaded(),
         server.probes.is_answered(),
         server.readiness == Readiness::Rejecting,
         cluster::commits_wait(status),

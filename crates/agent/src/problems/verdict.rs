@@ -11,6 +11,7 @@ use primacy_model::{State, Verdict};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::overload::unless_overloaded;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
 use crate::settings;
@@ -63,13 +64,13 @@ async fn judge_forever(
             Arc::clone(&status.borrow()),
             Arc::clone(&configuration.borrow()),
         );
-        let found = primacy_client::observe::facts::routine_check(
+        let check = primacy_client::observe::facts::routine_check(
             &effective.local,
             store.clone(),
             settings::peer_client(&effective.local),
             before.diagnosis.majority.clone(),
-        )
-        .await;
+        );
+        let found = unless_overloaded(Box::pin(check)).await.flatten();
         let verdict = found
             .as_ref()
             .and_then(|it| confirmed(it, previous.as_ref()));

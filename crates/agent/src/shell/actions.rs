@@ -29,7 +29,7 @@ use crate::salvage::Salvager;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
-use crate::{clock, failsafe, seal_requests, slots, upgrade};
+use crate::{clock, failsafe, overload, seal_requests, slots, upgrade};
 
 /// The number of journal entries that reach back beyond the start of a switchover.
 const SWITCHOVER_ENTRIES: usize = 200;
@@ -100,6 +100,12 @@ impl Shell {
                 sent,
                 deadline,
             } => {
+                if overload::is_overloaded()
+                    && let Some((cluster, _)) = self.machine.view()
+                {
+                    let me = &self.configuration.effective().local.name;
+                    overload::keep_connections(&self.peers, me, cluster);
+                }
                 let leases = Arc::clone(&self.store.leases);
                 let ttl = self.machine.requested_ttl();
                 self.report(async move {

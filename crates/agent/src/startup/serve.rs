@@ -179,6 +179,7 @@ pub(super) async fn serve(
     );
     crate::archive::spawn(&server, &published.subscribe());
     tokio::spawn(monitor.run(check_queue));
+    tokio::spawn(crate::overload::watch_renewals(published.subscribe()));
     tokio::spawn(verdicts);
     let last_status = published.subscribe();
     let parts = Parts {
