@@ -694,6 +694,11 @@ rules! {
         reason: "The postmaster did not receive the request to stop.",
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`).",
     }
+    HangLostSource = "hang.lost-source" {
+        condition: "A copy or rewind that gets no data is cancelled if its source has left the cluster or was deposed, and another member leads.",
+        reason: "The program would wait for a lost host. The next attempt uses another source.",
+        remedy: "If pg_rewind had begun to write, the member needs a new copy: run `primacy reinit`, unless the agent makes one.",
+    }
     HangBlockedExit = "hang.blocked-exit" {
         condition: "Nothing is started while a killed PostgreSQL server is blocked on disk I/O. If it led, another member takes over.",
         reason: "The processes cannot exit before the disk responds. They can no longer acknowledge a commit.",

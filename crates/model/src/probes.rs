@@ -18,6 +18,8 @@ pub struct Probes {
     pub disk: Option<Duration>,
     /// Time since the flush position was last seen to advance. It also grows on an idle server.
     pub wal_still: Duration,
+    /// A copy or a rewind gets no data from its source. That is no fault of the local server.
+    pub stalled_transfer: Option<Duration>,
     /// Roles that cannot log in.
     pub refused_logins: RefusedLogins,
 }

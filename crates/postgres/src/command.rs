@@ -11,6 +11,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -87,6 +88,7 @@ pub(crate) struct Run<'a> {
     command: Command,
     quiet: bool,
     detached: bool,
+    pid: Option<oneshot::Sender<i32>>,
     on_stdout_line: Option<OnLine<'a>>,
     on_stderr_line: Option<OnLine<'a>>,
 }
@@ -111,6 +113,7 @@ impl<'a> Run<'a> {
             command,
             quiet: false,
             detached: false,
+            pid: None,
             on_stdout_line: None,
             on_stderr_line: None,
         }
@@ -189,6 +192,15 @@ impl<'a> Run<'a> {
         self
     }
 
+    pub(crate) fn report_pid(mut self, to: oneshot::Sender<i32>) -> Self {
+        self.pid = Some(to);
+        self
+    }
+
+    pub(crate) fn program(&self) -> &Path {
+        &self.program
+    }
+
     /// Passes the standard output to the callback, in place of the log and of [`Output`].
     pub(crate) fn on_stdout_line(mut self, callback: impl FnMut(&str) + Send + 'a) -> Self {
         self.on_stdout_line = Some(Box::new(callback));
@@ -230,6 +242,9 @@ impl<'a> Run<'a> {
             source,
         })?;
         let pid = child.id().map_or(0, |pid| pid as i32);
+        if let Some(to) = self.pid.take() {
+            let _ = to.send(pid);
+        }
         let name = program
             .file_name()
             .unwrap_or_default()

@@ -5,6 +5,7 @@
 //!
 //! PostgreSQL outlives the process that started it. A [`Server`] in another process can adopt it without disturbing it.
 
+mod activity;
 mod archive;
 mod arguments;
 pub mod backup;
@@ -66,6 +67,7 @@ mod stop;
 mod survey;
 mod synchronous;
 mod text_file;
+mod transfer;
 mod transient;
 mod trial_start;
 mod trials;

@@ -365,7 +365,7 @@ pub(crate) fn kill(pid: i32, signal: Signal) {
     }
 }
 
-fn pids() -> impl Iterator<Item = i32> {
+pub(crate) fn pids() -> impl Iterator<Item = i32> {
     let own = std::process::id() as i32;
     std::fs::read_dir("/proc")
         .into_iter()

@@ -132,8 +132,10 @@ impl Tally {
 impl Server {
     /// Returns the latest probe results without contacting the server.
     pub fn probes(&self) -> Probes {
+        let stalled_transfer = self.memory(|memory| memory.stalled_transfer);
         let answers = self.inner.probes.lock();
         Probes {
+            stalled_transfer,
             refused_logins: self.refused_logins(),
             ..*answers
         }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::command::Run;
 use crate::conninfo::Conninfo;
+use crate::transfer::{self, Transfer};
 use crate::unfinished::Unfinished;
 use crate::{CommandError, Error, OperationLimit, Server, pgpass};
 
@@ -59,6 +60,16 @@ impl Server {
         until: OperationLimit,
     ) -> Result<String, Error> {
         self.refuse_root()?;
+        let kill = |data_dir: &std::path::Path| {
+            transfer::kill_leftovers(data_dir);
+            Ok(())
+        };
+        self.in_data_dir(
+            "ending an interrupted copy",
+            Instant::now() + FILES_TIMEOUT,
+            kill,
+        )
+        .await?;
         if let Err(error) = self.keep_unarchived_wal(&until).await {
             tracing::warn!("cannot look for WAL that waits for the archive: {error}");
         }
@@ -143,7 +154,8 @@ impl Server {
                 Err(error) => error,
             };
             let over = until.cancel.is_cancelled() || Instant::now() >= until.deadline;
-            if over || attempt == ATTEMPTS {
+            // The next job may find another source.
+            if over || error.is_deadline() || attempt == ATTEMPTS {
                 self.wipe_data_directory(Instant::now() + CLEANUP_TIMEOUT)
                     .await?;
                 return Err(error);
@@ -184,6 +196,7 @@ impl Server {
         }
         let dsn = crate::host_order::silent_last(source)
             .await
+            .with_keepalives()
             .with_credentials(&settings.replication)
             .for_version(major);
         let passwords = self.password_file(source, &settings.replication)?;
@@ -208,7 +221,21 @@ impl Server {
                 }
             });
         }
-        run.success(until).await?;
+        self.copy_with(Transfer::BaseBackup, run, Some(source), until)
+            .await
+    }
+
+    async fn copy_with(
+        &self,
+        kind: Transfer,
+        run: Run<'_>,
+        source: Option<&Conninfo>,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let program = run.program().to_owned();
+        self.transfer(kind, run, source, until)
+            .await?
+            .success(program)?;
         Ok(())
     }
 
@@ -254,12 +281,14 @@ impl Server {
         if let Some(file) = &passwords {
             run = run.env("PGPASSFILE", file.path());
         }
-        let result = run.success(until).await;
+        let result = self
+            .copy_with(Transfer::CustomMethod, run, source, until)
+            .await;
         if result.is_err() && !method.keep_data {
             self.wipe_data_directory(Instant::now() + CLEANUP_TIMEOUT)
                 .await?;
         }
-        result.map(drop).map_err(Error::from)
+        result
     }
 
     /// A password file for one command, next to the one for the walreceiver.

@@ -15,6 +15,7 @@ use crate::command::Run;
 use crate::connection::{Connection, literal};
 use crate::conninfo::Conninfo;
 use crate::divergence::{Divergence, LocalPosition};
+use crate::transfer::Transfer;
 use crate::unfinished::Unfinished;
 use crate::{CommandError, Error, OperationLimit, Server, StopMode, StopRequest, WalsenderClient};
 
@@ -24,6 +25,10 @@ const NO_PERMISSION: &str = "42501";
 const BEGINS_TO_WRITE: &str = "need to copy";
 /// Maximum time for operations on small files.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for a few queries on the source, whose host may be lost meanwhile.
+const QUERIES_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time to wait for a checkpoint on the source. It continues, so the next attempt has less to write.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[derive(Clone, Debug)]
 pub struct RewindSource {
@@ -100,7 +105,10 @@ impl Server {
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }
         self.recover_if_crashed(&until).await?;
-        let found = self.find_primary(&source.conninfo, until.deadline).await;
+        let within = |limit: Duration| until.deadline.min(Instant::now() + limit);
+        let found = self
+            .find_primary(&source.conninfo, within(QUERIES_TIMEOUT))
+            .await;
         let source = match found {
             Ok((conninfo, _)) => &RewindSource {
                 conninfo,
@@ -108,18 +116,23 @@ impl Server {
             },
             Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
         };
-        if let Err(error) = self.source_ready(source, until.deadline).await {
+        let ready = self.source_ready(source, within(CHECKPOINT_TIMEOUT));
+        let ready = until.cancel.run_until_cancelled(ready).await;
+        if let Err(error) = ready.ok_or_else(|| Error::Cancelled {
+            what: "the rewind".into(),
+        })? {
             return Ok(RewindOutcome::SourceNotReady(error.to_string()));
         }
         // pg_rewind would fail for another system, and a failed rewind may permit a new copy.
         let identify = async {
             let (source, settings) = (&source.conninfo, self.settings());
             let mut client =
-                WalsenderClient::connect(source, &settings.replication, until.deadline).await?;
+                WalsenderClient::connect(source, &settings.replication, within(QUERIES_TIMEOUT))
+                    .await?;
             let identity = self
-                .identify_same_system(&mut client, source, until.deadline)
+                .identify_same_system(&mut client, source, within(QUERIES_TIMEOUT))
                 .await?;
-            self.misleads_rewind(&mut client, identity.timeline, until.deadline)
+            self.misleads_rewind(&mut client, identity.timeline, within(QUERIES_TIMEOUT))
                 .await
         };
         match identify.await {
@@ -151,7 +164,7 @@ impl Server {
         let needed = match &changed_modes {
             Ok(unlocked) => {
                 let locked = &unlocked.locked;
-                self.first_blocking_file(&source.conninfo, locked, until.deadline)
+                self.first_blocking_file(&source.conninfo, locked, within(QUERIES_TIMEOUT))
                     .await?
             }
             Err(Error::File { path, .. }) => Some(path.clone()),
@@ -189,7 +202,7 @@ impl Server {
         let error = match run {
             Ok(Rewound::Yes) => return Ok(RewindOutcome::Rewound),
             Ok(Rewound::NothingToDo) => {
-                return Ok(self.after_no_rewind(source, until.deadline).await);
+                return Ok(self.after_no_rewind(source, within(QUERIES_TIMEOUT)).await);
             }
             Err(error) if error.is_cancelled() || error.is_deadline() => return Err(error),
             Err(error) if writes => {
@@ -200,7 +213,7 @@ impl Server {
             Err(error) => error.to_string(),
         };
         let reachable = self
-            .connect_primary(&source.conninfo, until.deadline)
+            .connect_primary(&source.conninfo, within(QUERIES_TIMEOUT))
             .await
             .is_ok();
         Ok(match reachable || !self.can_rewind(until.deadline).await {
@@ -284,6 +297,7 @@ impl Server {
         let dsn = source
             .conninfo
             .clone()
+            .with_keepalives()
             .with_credentials(credentials)
             .for_version(major);
         let passwords = self.password_file(&source.conninfo, credentials)?;
@@ -323,7 +337,9 @@ impl Server {
                 .on_stderr_line(|line| {
                     writes.fetch_or(line.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
                 });
-            let output = run.output(until).await?;
+            let output = self
+                .transfer(Transfer::Rewind, run, Some(&source.conninfo), until)
+                .await?;
             writes.fetch_or(output.stdout.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
             if output.status.success() {
                 let nothing = [&output.stdout, &output.stderr]

@@ -86,6 +86,8 @@ pub(crate) struct Memory {
     pub(crate) began_bootstrap: bool,
     /// A rewind has started and has not finished.
     pub(crate) rewinding: bool,
+    /// See [`Probes::stalled_transfer`].
+    pub(crate) stalled_transfer: Option<std::time::Duration>,
     /// Set during a custom bootstrap.
     pub(crate) bootstrap: Option<BootstrapFiles>,
     /// The log of the server that was started last, until it is ready.

@@ -145,7 +145,7 @@ fn refuse_while_used(data_dir: &Path, last: Option<PostmasterIdentity>) -> Resul
                 if RESTORED_FILES.iter().any(|it| file.ends_with(it)) {
                     postmaster::kill(pid as i32, Signal::KILL);
                 }
-                // A copy process keeps running if only its agent was killed.
+                crate::transfer::kill_leftovers(data_dir);
                 if began.elapsed() > EXIT_TIMEOUT {
                     return Err(Error::NotPossible(format!(
                         "process {pid} still writes to {}; wait for it or stop it first",

@@ -51,6 +51,14 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             ),
         );
     }
+    if let Some(stalled) = status.observation.probes.stalled_transfer {
+        let text = format!(
+            "the copy or rewind of {name} has received no data for {} s. Check its source, or run `primacy reinit {} {name} --force`",
+            stalled.as_secs(),
+            status.scope
+        );
+        report(ProblemKind::CopyStalled, name, text);
+    }
     if let Some(error) = &status.failures.copy {
         report(
             ProblemKind::CopyFailed,

@@ -516,6 +516,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
     let flags = [
         failures.store.is_some(),
         failures.copy.is_some(),
+        server.probes.stalled_transfer.is_some(),
         failures.start.is_some(),
         failures.keeps_crashing(),
         failures.was_stopped_externally(),

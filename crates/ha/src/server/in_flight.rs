@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, Role};
+use primacy_model::{Cluster, Member, Role};
 
 use super::hang;
 use super::state::JobInFlight;
-use crate::decision::{Job, Step, StopMode, StopReason, StoreStep};
+use crate::decision::{Address, Job, Source, Step, StopMode, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
@@ -102,18 +102,29 @@ pub(crate) fn decide(
         return Ok(Step::CancelJob);
     }
 
-    if let Some(PendingOperation::Reinitialize { force: true, .. }) = s.memory.operation
-        && !matches!(
-            job.job,
-            Job::CreateReplica {
-                reinitialize: true,
-                ..
-            }
-        )
-    {
+    // A copy takes its request when it begins, so this request is a later one.
+    if let Some(PendingOperation::Reinitialize { force: true, .. }) = s.memory.operation {
         why.record(
             Rule::OperatorReinitialize,
             "an operator asked to reinitialize at once",
+        );
+        return Ok(Step::CancelJob);
+    }
+
+    if let Job::CreateReplica {
+        source: Some(source),
+        ..
+    }
+    | Job::Rewind { source, .. } = &job.job
+        && let Some(stalled) = s.server.probes.stalled_transfer
+        && is_replaced(s, cluster, source)
+    {
+        why.record(
+            Rule::HangLostSource,
+            format!(
+                "no data from {source} for {} s, and another member leads",
+                stalled.as_secs()
+            ),
         );
         return Ok(Step::CancelJob);
     }
@@ -137,6 +148,16 @@ pub(crate) fn decide(
     }
 
     Ok(Step::Wait)
+}
+
+/// Returns whether the source has left the cluster or was deposed, and a leader can serve in its place.
+fn is_replaced(s: &Situation<'_>, cluster: &Cluster, source: &Source) -> bool {
+    let is_source =
+        |it: &Member| it.data.connection().map(Address::from).as_ref() == Some(&source.connection);
+    let is_serving =
+        |it: &Member| cluster.is_led_by(&it.name) || it.data.role == Some(Role::Replica);
+    cluster.leader_member().is_some_and(|it| it.name != *s.me())
+        && !s.others(cluster).any(|it| is_source(it) && is_serving(it))
 }
 
 /// Leaves out the members that cannot take over. If one of them did not respond, the pass would outlast the shutdown.

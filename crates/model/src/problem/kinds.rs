@@ -169,6 +169,8 @@ kinds! {
         => "End the query, or lower `max_standby_streaming_delay`. Resume paused replay.";
     CopyFailed "replica.copy-failed" Warning: "A new copy of the data failed, or its checks did. It is reported until a copy succeeds, or until a reload."
         => "Correct what the text names. An empty member tries again; otherwise, repeat `primacy reinit`.";
+    CopyStalled "replica.copy-stalled" Warning: "A copy or a rewind gets no data from its source. The agent begins again if the source is replaced, or after ten minutes at the latest."
+        => "Check the source's host, disk, and network. `primacy reinit --force` begins a new copy at once.";
     NoRewind "replica.no-rewind" Warning: "`use_pg_rewind` is on, and pg_rewind would fail. A former leader would need a new copy."
         => "The text names the missing setting, privilege, or program.";
 

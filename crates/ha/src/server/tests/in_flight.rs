@@ -134,3 +134,45 @@ fn demotion_early_release_asks_only_candidates() {
     assert_eq!(asked(switchover(None).sync("pg1", &["pg2"])), ["pg2"]);
     assert_eq!(asked(switchover(None)), ["pg2", "pg3"]);
 }
+
+fn copying_from(source: &str) -> World {
+    World::of("pg2").job(Job::CreateReplica {
+        source: crate::bootstrap::member_source(&crate::tests::world::member(source), false),
+        reinitialize: true,
+        basebackup_only: false,
+    })
+}
+
+#[test]
+fn operator_reinitialize_by_force_cancels_an_earlier_copy() {
+    let mut world = copying_from("pg1");
+    world.memory.operation = Some(PendingOperation::Reinitialize {
+        from_leader: true,
+        force: true,
+    });
+    assert_eq!(world.because(Rule::OperatorReinitialize), Step::CancelJob);
+}
+
+#[test]
+fn hang_lost_source_cancels_only_a_stalled_copy_that_has_another_source() {
+    let stalled = |source| {
+        copying_from(source)
+            .with(|w| w.server.probes.stalled_transfer = Some(Duration::from_secs(4)))
+    };
+    let as_role = |role| stalled("pg3").with(|w| w.cluster.members[2].data.role = Some(role));
+    let gone = |w: &mut World| w.cluster.members.truncate(2);
+    for world in [
+        stalled("pg3").with(gone),
+        as_role(primacy_model::Role::Primary),
+    ] {
+        assert_eq!(world.because(Rule::HangLostSource), Step::CancelJob);
+    }
+    for world in [
+        copying_from("pg3").with(gone),
+        stalled("pg1"),
+        as_role(primacy_model::Role::Replica),
+        stalled("pg3").with(gone).with(|w| w.cluster.leader = None),
+    ] {
+        assert_eq!(world.step(), Step::Wait);
+    }
+}
