@@ -63,6 +63,7 @@ pub(crate) struct JobContext {
     pub(crate) lease: watch::Receiver<Lease>,
     pub(crate) recovery: RecoveryContext,
     pub(crate) retry_timeout: Duration,
+    pub(crate) stop_policy: postgres::StopPolicy,
     pub(crate) custom_bootstrap: Option<CustomBootstrap>,
     pub(crate) bootstrap_pg_hba: Vec<String>,
     pub(crate) post_bootstrap: Option<String>,
@@ -404,7 +405,9 @@ async fn stop(
         }
         context.notify_coordinator(before).await;
     };
-    let stop = context.server.stop_announced(request, announcement);
+    let stop = context
+        .server
+        .stop_announced(request, &context.stop_policy, announcement);
     tokio::pin!(stop);
     let mut shutdown_lsn = None;
     let stopped = loop {
@@ -624,6 +627,7 @@ mod tests {
                 standby_cluster: None,
             },
             retry_timeout: FILE_TIMEOUT,
+            stop_policy: Default::default(),
             custom_bootstrap: None,
             bootstrap_pg_hba: Vec::new(),
             post_bootstrap: None,

@@ -77,6 +77,7 @@ pub use seal::{
     SealReport, SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
+pub use server::successors::successors;
 pub use sites::loss::{Obstacle, SiteLoss, Survival};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;

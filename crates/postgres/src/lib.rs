@@ -117,7 +117,7 @@ pub use settings::{
 pub use slot_files::{SlotFile, SlotXmin};
 pub use slots::{LogicalSlotSession, SlotError};
 pub use start::{Spawning, StartRequest, Started, StartedState, Starter};
-pub use stop::{StopEvent, StopMode, StopRequest, Stopped};
+pub use stop::{StopEvent, StopMode, StopPolicy, StopRequest, Stopped, Successors};
 pub use survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, OutdatedCheckpoint, ReplayBlocker,
     RetainedWal, Survey,

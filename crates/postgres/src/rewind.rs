@@ -17,7 +17,10 @@ use crate::conninfo::Conninfo;
 use crate::divergence::{Divergence, LocalPosition};
 use crate::transfer::Transfer;
 use crate::unfinished::Unfinished;
-use crate::{CommandError, Error, OperationLimit, Server, StopMode, StopRequest, WalsenderClient};
+use crate::{
+    CommandError, Error, OperationLimit, Server, StopMode, StopPolicy, StopRequest, Successors,
+    WalsenderClient,
+};
 
 /// SQLSTATE insufficient_privilege.
 const NO_PERMISSION: &str = "42501";
@@ -25,6 +28,8 @@ const NO_PERMISSION: &str = "42501";
 const BEGINS_TO_WRITE: &str = "need to copy";
 /// Maximum time for operations on small files.
 const FILES_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time without progress of the stop. It is the default of `primary_hang_timeout`.
+const STOP_HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a few queries on the source, whose host may be lost meanwhile.
 const QUERIES_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for a checkpoint on the source. It continues, so the next attempt has less to write.
@@ -99,8 +104,12 @@ impl Server {
             timeout: None,
             events: None,
         };
+        let policy = StopPolicy {
+            hang_timeout: STOP_HANG_TIMEOUT,
+            successors: Successors::Itself,
+        };
         tokio::select! {
-            stopped = self.stop(stop) => stopped.map(drop)?,
+            stopped = self.stop_announced(stop, &policy, async {}) => stopped.map(drop)?,
             () = until.cancel.cancelled() => return Err(Error::Cancelled { what: "the rewind".into() }),
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }

@@ -4,17 +4,22 @@
 //!
 //! | The shutdown waits for | It ends |
 //! |---|---|
-//! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`] |
-//! | client backends, the shutdown checkpoint | after the request's timeout. Without one, only the disk or a stuck process can delay them, and an immediate shutdown could lose commits that no standby has. The HA loop cancels a demotion if the postmaster hangs |
+//! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`]. A checkpoint is also given up if a disk hangs |
+//! | client backends, the shutdown checkpoint | after the request's timeout, or when they stand still ([`hang`]). The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
-//! | a physical consumer that does not read, before that checkpoint | after PostgreSQL's `wal_sender_timeout`, or at once if its host was lost before the stop |
+//! | a physical consumer that does not read | within a second if no successor depends on it ([`standbys`]), or if its host was lost before the stop. Otherwise after PostgreSQL's `wal_sender_timeout` |
 //! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
 //! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
+mod hang;
+mod standbys;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
@@ -22,6 +27,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use self::hang::HangWatch;
 use crate::standbys::retransmits;
 use crate::{Error, OperationLimit, Server, postmaster, session};
 
@@ -49,6 +55,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
 const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same after a hang. The postmaster would wait in vain for a child that is blocked on a disk.
+const HUNG_IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after SIGKILL at which the agent checks whether the postmaster is blocked in the kernel.
 const BLOCKED_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for a killed postmaster to exit.
@@ -87,6 +95,25 @@ pub struct StopRequest {
     pub events: Option<mpsc::Sender<StopEvent>>,
 }
 
+/// The waits that a fast shutdown may give up. By default, it gives up none of them.
+#[derive(Clone, Debug, Default)]
+pub struct StopPolicy {
+    /// Maximum time without progress before the shutdown checkpoint. With zero, there is no limit.
+    pub hang_timeout: Duration,
+    pub successors: Successors,
+}
+
+/// The server that continues the WAL after a shutdown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Successors {
+    /// Any consumer may need all WAL.
+    #[default]
+    Unknown,
+    Itself,
+    /// One of the standbys with these application names.
+    OneOf(Vec<String>),
+}
+
 /// A stage of the shutdown. Each is reported at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopEvent {
@@ -113,8 +140,16 @@ pub struct Stopped {
     pub mode: Option<StopMode>,
 }
 
-/// The walsenders by process ID. A logical one has a description of its consumer.
-type Senders = BTreeMap<i32, Option<String>>;
+/// The walsenders by process ID.
+type Senders = BTreeMap<i32, Sender>;
+
+struct Sender {
+    application: String,
+    /// A description of the consumer, if it is a logical one.
+    logical: Option<String>,
+    /// More WAL was unsent than a Unix socket holds.
+    is_behind: bool,
+}
 
 impl StopMode {
     fn signal(self) -> Signal {
@@ -132,7 +167,8 @@ impl Server {
     ///
     /// Cancel safety: dropping the future does not undo a shutdown that has begun.
     pub async fn stop(&self, request: StopRequest) -> Result<Stopped, Error> {
-        self.stop_announced(request, async {}).await
+        self.stop_announced(request, &StopPolicy::default(), async {})
+            .await
     }
 
     /// Like [`Server::stop`], but awaits `announcement` after the checkpoint and `before_stop`, just before a running server is signaled.
@@ -140,13 +176,15 @@ impl Server {
     pub async fn stop_announced(
         &self,
         request: StopRequest,
+        policy: &StopPolicy,
         announcement: impl Future<Output = ()>,
     ) -> Result<Stopped, Error> {
         let mut events = Events {
             sender: request.events.clone(),
             no_backends: false,
-            checkpoint: false,
+            checkpoint: Arc::default(),
         };
+        let has_checkpoint = Arc::clone(&events.checkpoint);
         let prepare = Instant::now() + STEP_TIMEOUT;
         let identity = match self.process(prepare).await? {
             Process::Running(identity) => {
@@ -181,7 +219,8 @@ impl Server {
                 )));
             }
         };
-        self.before_signal(&request).await;
+        let watch = HangWatch::new(self, identity, policy);
+        self.before_signal(&request, &watch).await;
         announcement.await;
         let senders = match request.mode {
             StopMode::Fast => {
@@ -212,19 +251,24 @@ impl Server {
             };
             // The shutdown checkpoint needs the rest of the time.
             let patience = request.timeout.map_or(Duration::MAX, |timeout| timeout / 2);
-            sleep(CONSUMER_TIMEOUT.min(patience)).await;
-            self.end_consumers(identity, senders).await;
-            self.until_stalled(identity).await;
+            let checkpoint = async {
+                sleep(CONSUMER_TIMEOUT.min(patience)).await;
+                self.end_consumers(identity, senders).await;
+            };
+            tokio::select! {
+                () = checkpoint => self.until_stalled(identity).await,
+                () = watch.until_shutdown_hangs() => return Some(HUNG_IMMEDIATE_TIMEOUT),
+            }
+            request.timeout
         };
-        let has_ended = tokio::select! {
-            has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => has_ended,
-            () = stalled => false,
+        let (has_ended, timeout) = tokio::select! {
+            has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => (has_ended, request.timeout),
+            timeout = stalled => (false, timeout),
             never = self.end_lost_consumers(identity, senders.as_ref()) => match never {},
+            never = standbys::end_unneeded(senders.as_ref(), &policy.successors, &has_checkpoint) => match never {},
         };
         if !has_ended {
-            mode = self
-                .escalate(identity, request.mode, request.timeout)
-                .await?;
+            mode = self.escalate(identity, request.mode, timeout).await?;
         }
         // A postmaster that was killed may leave backends.
         match self.kill_leftovers(Instant::now() + STEP_TIMEOUT).await {
@@ -265,13 +309,22 @@ impl Server {
     /// Lists the walsenders while the server still accepts queries. Their process titles do not show reliably which ones are logical.
     async fn senders(&self) -> Senders {
         let sql = "SELECT pid, CASE WHEN a.datid IS NOT NULL THEN \
-                   coalesce('slot ' || slot_name, 'application ' || application_name) END \
+                   coalesce('slot ' || slot_name, 'application ' || application_name) END, application_name, \
+                   (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() - sent_lsn > 262144 END \
+                    FROM pg_catalog.pg_stat_replication r WHERE r.pid = a.pid) \
                    FROM pg_catalog.pg_stat_activity a LEFT JOIN pg_catalog.pg_replication_slots ON active_pid = pid \
                    WHERE backend_type = 'walsender'";
         let rows = self.query(sql, Instant::now() + SENDERS_TIMEOUT).await;
         let rows = rows.unwrap_or_default();
         rows.iter()
-            .filter_map(|row| Some((row.get(0)?.parse().ok()?, row.get(1).map(str::to_owned))))
+            .filter_map(|row| {
+                let sender = Sender {
+                    logical: row.get(1).map(str::to_owned),
+                    application: row.get(2).unwrap_or_default().to_owned(),
+                    is_behind: row.get(3) == Some("t"),
+                };
+                Some((row.get(0)?.parse().ok()?, sender))
+            })
             .collect()
     }
 
@@ -317,7 +370,7 @@ impl Server {
             for (process, title) in postmaster::children(identity.pid, &self.settings()) {
                 let consumer = match senders.get(&process.pid) {
                     _ if !title.starts_with("walsender ") => None,
-                    Some(known) => known.as_ref(),
+                    Some(known) => known.logical.as_ref(),
                     // A physical walsender changes this title when it sends WAL.
                     None => title.ends_with(" START_REPLICATION").then_some(&title),
                 };
@@ -394,10 +447,14 @@ impl Server {
         }
     }
 
-    async fn before_signal(&self, request: &StopRequest) {
+    async fn before_signal(&self, request: &StopRequest, watch: &HangWatch<'_>) {
         if request.checkpoint {
             let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
-            if let Err(error) = self.shorten_shutdown_checkpoint(deadline).await {
+            let result = tokio::select! {
+                result = self.shorten_shutdown_checkpoint(deadline) => result,
+                () = watch.until_checkpoint_hangs() => Err(Error::NotPossible("a disk does not respond".into())),
+            };
+            if let Err(error) = result {
                 tracing::warn!("no checkpoint before the stop: {error}");
             }
         }
@@ -432,7 +489,7 @@ impl Server {
             if mode != StopMode::Immediate {
                 self.until_no_backends(identity).await;
                 events.no_backends();
-                while events.sender.is_some() && !events.checkpoint {
+                while events.sender.is_some() && !events.checkpoint.load(Ordering::Relaxed) {
                     self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, events)
                         .await;
                     sleep(CONTROL_FILE_INTERVAL).await;
@@ -474,7 +531,7 @@ impl Server {
     }
 
     async fn look_for_checkpoint(&self, deadline: Instant, events: &mut Events) {
-        if events.checkpoint || events.sender.is_none() {
+        if events.checkpoint.load(Ordering::Relaxed) || events.sender.is_none() {
             return;
         }
         let Ok(control) = self.control_file(deadline).await else {
@@ -492,7 +549,7 @@ impl Server {
             }
             None => None,
         };
-        events.checkpoint = true;
+        events.checkpoint.store(true, Ordering::Relaxed);
         events.send(StopEvent::CheckpointWritten {
             checkpoint_lsn,
             previous_lsn,
@@ -546,7 +603,7 @@ impl Server {
 struct Events {
     sender: Option<mpsc::Sender<StopEvent>>,
     no_backends: bool,
-    checkpoint: bool,
+    checkpoint: Arc<AtomicBool>,
 }
 
 impl Events {

@@ -1,4 +1,4 @@
-//! Finds out whether the running server can write, without a write to its databases. No decision depends on the results.
+//! Finds out whether the running server can write, without a write to its databases. No HA rule depends on the results.
 //!
 //! The trials are part of each round of [`crate::probe`]. A trial that has no result leaves the previous one, which then becomes too old.
 
@@ -6,12 +6,14 @@ mod disks;
 mod transactions;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::Server;
 
+pub(crate) use self::disks::TABLESPACES_TIMEOUT;
 pub use self::disks::{DiskError, DiskFault, DiskUse};
 pub use self::transactions::Transactions;
 pub(crate) use self::transactions::{SIGNS, Signs};
@@ -45,6 +47,8 @@ pub(crate) struct Writes {
     requested: Arc<tokio::sync::Mutex<()>>,
     /// Held by the thread that tries the tablespaces, for the same reason.
     tablespaces: parking_lot::Mutex<()>,
+    /// When that thread began, while it runs.
+    tablespaces_since: parking_lot::Mutex<Option<Instant>>,
     default_mode: tokio::sync::Mutex<Option<transactions::DefaultMode>>,
     /// The wait for a standby that the last trial has found, and when it was first seen.
     wait: parking_lot::Mutex<Option<(u128, Instant)>>,
@@ -54,6 +58,17 @@ impl Server {
     /// Returns the latest results. The receiver is notified only when an error begins or ends.
     pub fn write_trials(&self) -> watch::Receiver<WriteTrials> {
         self.inner.writes.results.subscribe()
+    }
+
+    /// Returns for how long a disk of the data, the WAL, or a tablespace has not completed a trial.
+    pub(crate) fn disk_silence(&self) -> Duration {
+        let tablespaces = self
+            .inner
+            .writes
+            .tablespaces_since
+            .lock()
+            .map(|it| it.elapsed());
+        tablespaces.max(self.probes().disk).unwrap_or_default()
     }
 
     /// Repeats the trials now, if a postmaster runs.

@@ -9,7 +9,7 @@ use primacy_ha::{
 };
 use primacy_leases::Publication;
 use primacy_model::{JournalEvent, JournalKind, MemberName, Role, State, chain};
-use primacy_postgres::{Callback, ObserveOptions, WalMarker, kill_now};
+use primacy_postgres::{Callback, ObserveOptions, StopPolicy, Successors, WalMarker, kill_now};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -398,6 +398,25 @@ impl Shell {
         });
     }
 
+    fn stop_policy(&self, job: &Job) -> StopPolicy {
+        let (me, global) = (
+            &self.configuration.effective().local.name,
+            self.machine.global(),
+        );
+        let names = (self.machine.view())
+            .and_then(|(cluster, _)| primacy_ha::successors(job, me, cluster, global));
+        StopPolicy {
+            hang_timeout: global.primary_hang_timeout,
+            successors: match (job, names) {
+                (Job::Restart { .. }, _) => Successors::Itself,
+                (_, Some(names)) => {
+                    Successors::OneOf(names.iter().map(ToString::to_string).collect())
+                }
+                (_, None) => Successors::Unknown,
+            },
+        }
+    }
+
     fn start_job(&mut self, job: Job) {
         self.postgres.cancel_job = CancellationToken::new();
         let (progress, mut news) = mpsc::unbounded_channel();
@@ -413,6 +432,7 @@ impl Shell {
             lease: self.guards.lease.subscribe(),
             recovery: self.recovery_context(),
             retry_timeout: self.machine.global().retry_timeout,
+            stop_policy: self.stop_policy(&job),
             custom_bootstrap: bootstrap.and_then(|section| section.method.clone()),
             bootstrap_pg_hba: bootstrap
                 .map(|section| section.pg_hba.clone())

@@ -10,6 +10,7 @@ pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod starting;
 pub(crate) mod state;
+pub(crate) mod successors;
 #[cfg(test)]
 mod tests;
 

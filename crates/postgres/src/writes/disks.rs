@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::Server;
 
 /// Maximum time to wait for the previous trial of the tablespaces. Each busy disk takes seconds.
-const TABLESPACES_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TABLESPACES_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time before a failed trial of a tablespace is repeated. `DROP TABLESPACE` removes the directory just before its link.
 const DROP_DELAY: Duration = Duration::from_millis(100);
 /// Free space below which a lack of bytes explains why no file can be created. File systems keep some blocks for themselves.
@@ -77,7 +77,13 @@ impl Server {
             drop(responded);
             let lock = &server.inner.writes.tablespaces;
             let errors = match lock.try_lock_for(TABLESPACES_TIMEOUT) {
-                Some(_turn) => trial.tablespaces(&data_dir),
+                Some(_turn) => {
+                    let since = &server.inner.writes.tablespaces_since;
+                    *since.lock() = Some(Instant::now());
+                    let errors = trial.tablespaces(&data_dir);
+                    *since.lock() = None;
+                    errors
+                }
                 None => Some(vec![DiskError {
                     used_for: DiskUse::Tablespace,
                     directory: data_dir.join("pg_tblspc"),

@@ -176,3 +176,22 @@ fn hang_lost_source_cancels_only_a_stalled_copy_that_has_another_source() {
         assert_eq!(world.step(), Step::Wait);
     }
 }
+
+#[test]
+fn a_shutdown_waits_for_the_members_that_may_take_over() {
+    let named = |world: World, mode| {
+        let Step::StartJob(stop) = crate::leader::demotion::demote_within(mode, None) else {
+            panic!()
+        };
+        crate::successors(&stop, &"pg1".into(), &world.cluster, &world.global)
+    };
+    let switchover = |candidate| World::of("pg1").failover(Some("pg1"), candidate);
+    for (world, expected) in [
+        (switchover(Some("pg3")), vec!["pg3".into()]),
+        (switchover(None).sync("pg1", &["pg2"]), vec!["pg2".into()]),
+        (switchover(None), vec!["pg2".into(), "pg3".into()]),
+    ] {
+        assert_eq!(named(world, DemotionMode::Graceful), Some(expected));
+    }
+    assert_eq!(named(World::of("pg1"), DemotionMode::DemoteCluster), None);
+}
