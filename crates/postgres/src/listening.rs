@@ -41,7 +41,7 @@ pub(crate) fn adopt(settings: &mut Settings, reported: &ListenAddresses) {
 }
 
 /// Chooses the host for local connections by the same rule as for configured addresses.
-fn local_host(addresses: &str) -> &str {
+pub(crate) fn local_host(addresses: &str) -> &str {
     let mut all = addresses.split(',').map(str::trim);
     let first = all.clone().next().unwrap_or_default();
     if all.any(|host| ["*", "localhost", "0.0.0.0", "::", "127.0.0.1"].contains(&host)) {

@@ -31,8 +31,9 @@ use itertools::Itertools;
 use primacy_model::{Lsn, Readiness};
 use tokio::time::{Instant, sleep};
 
+use crate::listening::local_host;
 use crate::session::readiness;
-use crate::{Error, Server};
+use crate::{Error, LocalAddress, Server};
 
 const NAME: &str = "synchronous_standby_names";
 /// Time between two queries while a condition in the server is waited for.
@@ -96,13 +97,28 @@ impl Server {
         }
     }
 
+    /// Tries TCP too, because the Unix socket may have been deleted. A refused login is a response.
+    async fn postmaster_responds(&self, deadline: Instant) -> bool {
+        let settings = self.settings();
+        if readiness(&settings, deadline).await != Readiness::NoAnswer {
+            return true;
+        }
+        let mut by_tcp = (*settings).clone();
+        by_tcp.local = LocalAddress::Tcp(local_host(&settings.listen_addresses).to_owned());
+        matches!(settings.local, LocalAddress::Unix(_))
+            && readiness(&by_tcp, deadline).await != Readiness::NoAnswer
+    }
+
     /// Waits until no process can acknowledge commits by an older value; the module comment says why that is so.
     async fn wait_until_names_effective(&self, deadline: Instant) -> Result<(), Error> {
         let late =
             |what: String| Error::deadline(format!("waiting until {NAME} is in effect in {what}"));
-        while readiness(&self.settings(), deadline).await == Readiness::NoAnswer {
+        while !self.postmaster_responds(deadline).await {
             if Instant::now() >= deadline {
-                return Err(late("the postmaster".into()));
+                let address = self.settings().local_conninfo().address();
+                return Err(late(format!(
+                    "the postmaster, which accepts no connection at {address},"
+                )));
             }
             sleep(POLL_INTERVAL).await;
         }

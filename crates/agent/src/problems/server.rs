@@ -354,6 +354,10 @@ impl Findings<'_> {
                     status.scope
                 ),
 LoginFailure::Privilege => format!("Give the role that privilege on the primary, or correct postgresql.authentication.{role}"),
+                LoginFailure::Connection => format!(
+                    "If its Unix socket was deleted, run `primacy restart {} {name}`. Otherwise check PostgreSQL's log and the process limit",
+                    status.scope
+                ),
                 LoginFailure::Full => "End idle sessions, or raise max_connections".into(),
                 LoginFailure::System => "That server cannot use its files or its shared memory. Read its log, and restart it. With \
                                          systemd, check RemoveIPC in logind.conf"

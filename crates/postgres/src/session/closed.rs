@@ -47,6 +47,18 @@ impl Server {
         .unwrap_or(false)
     }
 
+    pub(super) async fn has_announced_readiness(&self, deadline: Instant) -> bool {
+        let read =
+            |data_dir: &Path| Ok(read_lossy(data_dir.join("postmaster.pid")).unwrap_or_default());
+        let text = self
+            .in_data_dir("reading postmaster.pid", deadline, read)
+            .await
+            .unwrap_or_default();
+        self.last_postmaster()
+            .is_some_and(|it| text.starts_with(&format!("{}\n", it.pid)))
+            && text.lines().nth(STATUS_LINE).map(str::trim) == Some("ready")
+    }
+
     pub(crate) async fn readiness(&self, deadline: Instant) -> Readiness {
         match self.is_closed(deadline).await {
             true => Readiness::Rejecting,

@@ -48,6 +48,8 @@ pub enum LoginFailure {
     Full,
     /// The server cannot use its files or its shared memory.
     System,
+    /// The local server is ready, and cannot be reached, for example because its Unix socket was deleted.
+    Connection,
 }
 
 impl LoginFailure {
@@ -76,7 +78,7 @@ impl Server {
             .open_session(&target, HEARTBEAT, true, deadline)
             .await
             .err();
-        self.record_login(LoginRole::Superuser, error.as_ref());
+        self.record_local_login(error.as_ref(), deadline).await;
         error.is_some_and(|error| LoginFailure::of(&error) == LoginFailure::System)
     }
 
@@ -164,7 +166,8 @@ impl Server {
     /// Tests each login once.
     pub async fn test_each_login(&self, deadline: Instant) {
         let renewed = self.renew_session(deadline).await;
-        self.record_login(LoginRole::Superuser, renewed.as_ref().err());
+        self.record_local_login(renewed.as_ref().err(), deadline)
+            .await;
         let settings = self.settings();
         let upstream = match self.upstream(deadline).await {
             Ok(Some(upstream)) => upstream,
@@ -229,6 +232,28 @@ impl Server {
             upstream.set(keyword, configured.get(keyword).unwrap_or_default());
         }
         Ok(Some(upstream))
+    }
+
+    /// Also records a connection that fails although the server is ready. The probes report timeouts.
+    async fn record_local_login(&self, error: Option<&Error>, deadline: Instant) {
+        self.record_login(LoginRole::Superuser, error);
+        let is_unreached =
+            |it: &Error| matches!(it, Error::Unreachable { .. }) && refusal(it).is_none();
+        // A server that starts, stops, or recovers from a crash drops connections too.
+        if error.is_some_and(is_unreached)
+            && self.has_announced_readiness(deadline).await
+            && let Err(error) = self.connect(deadline).await
+            && is_unreached(&error)
+            && self.has_announced_readiness(deadline).await
+        {
+            let (text, cause) = (error.to_string(), LoginFailure::Connection);
+            self.memory(|it| {
+                it.login_errors
+                    .insert(LoginRole::Superuser, LoginError { text, cause })
+            });
+            self.inner.session.refused.lock().superuser =
+                Some("no new connection; check PostgreSQL's socket");
+        }
     }
 
     /// Records whether a login was refused. Ignores other errors.
