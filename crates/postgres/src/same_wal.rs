@@ -55,7 +55,14 @@ impl Server {
             let begin = Lsn(end.0 - part.length);
             let valid = self.valid_wal(begin, end, local.timeline, deadline);
             match valid.await? {
-                ValidWal::All => return Ok(Some(false)),
+                // A standby replays a switch before the padding arrives. If the primary is lost then, old bytes stay in its place.
+                ValidWal::All => match self
+                    .padding_start(begin, end, local.timeline, deadline)
+                    .await?
+                {
+                    Some(padding) if padding < end => end = padding,
+                    _ => return Ok(Some(false)),
+                },
                 ValidWal::UpTo(valid) if begin < valid && valid < end => end = valid,
                 ValidWal::UpTo(_) | ValidWal::Nothing => return Ok(None),
             }

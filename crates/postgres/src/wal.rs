@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use crate::command::Run;
 use crate::{Error, OperationLimit, Server};
 
+const SWITCH_RECORD_BYTES: u64 = 24;
+
 /// A record, as pg_waldump prints it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
@@ -43,6 +45,29 @@ impl Server {
             None => ValidWal::All,
             Some(errors) => last_valid(&errors).map_or(ValidWal::Nothing, ValidWal::UpTo),
         })
+    }
+
+    /// Returns the end of the record that switches to the next segment, if this part of a segment has one.
+    pub(crate) async fn padding_start(
+        &self,
+        start: Lsn,
+        end: Lsn,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<Lsn>, Error> {
+        let (settings, mut last) = (self.settings(), None);
+        Run::new(settings.binary("pg_waldump"))
+            .arg("-p")
+            .arg(settings.data_dir.join("pg_wal"))
+            .args(["-r", "XLOG", "-t", &timeline.0.to_string()])
+            .args(["-s", &start.to_string(), "-e", &end.to_string()])
+            .c_locale()
+            .quiet()
+            .on_stdout_line(|line| last = parse_record(line).or(last.take()))
+            .output(&OperationLimit::deadline(deadline))
+            .await?;
+        let switch = last.filter(|it| it.description.starts_with("SWITCH"));
+        Ok(switch.map(|it| Lsn(it.lsn.0 + SWITCH_RECORD_BYTES)))
     }
 
     /// Reads the local WAL between `start` and `end`. Returns pg_waldump's error if it cannot read all of it.

@@ -686,3 +686,42 @@ server_test!(
         assert_eq!(verdict, Divergence::Same);
     }
 );
+
+server_test!(rewinding, the_padding_of_a_wal_switch_is_no_divergence, {
+    use std::os::unix::fs::FileExt;
+
+    let scratch = Scratch::new();
+    let primary = scratch.primary("pg1").await;
+    let standby = scratch.standby("pg2", &primary).await;
+    // The primary may write another record at any time.
+    let name = loop {
+        let name = primary
+            .sql("SELECT pg_walfile_name(pg_switch_wal()) FROM pg_create_restore_point('a')");
+        let end = primary.sql("SELECT pg_current_wal_lsn()");
+        let replayed =
+            format!("SELECT least(pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn()) >= '{end}'");
+        let deadline = soon();
+        while standby.sql(&replayed) != "t" {
+            assert!(Instant::now() < deadline, "the switch was not replayed");
+            sleep(Duration::from_millis(20)).await;
+        }
+        if standby
+            .sql("SELECT pg_last_wal_replay_lsn()")
+            .ends_with("00000")
+        {
+            break name;
+        }
+    };
+    let path = standby.data_dir.join("pg_wal").join(name);
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(b"old bytes", file.metadata().unwrap().len() - 100)
+        .unwrap();
+    let found = standby
+        .server
+        .check_divergence(&primary.conninfo(), soon())
+        .await;
+    assert!(
+        matches!(found, Divergence::Same | Divergence::SameToEnd),
+        "{found:?}"
+    );
+});
