@@ -24,6 +24,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time for one attempt. A shorter one only adds load.
 const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
 
+/// Maximum number of unanswered attempts of a read. If one etcd member is frozen, most attempts hang, and the others take 3 s.
+const READ_ATTEMPTS: u32 = 10;
+
 /// Maximum delay that a server can request with `Retry-After`.
 const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(60);
 
@@ -197,12 +200,16 @@ impl Api {
         // Whether an attempt that has failed may have been applied.
         let mut may_be_applied = false;
         let mut has_new_token = false;
+        let read_interval = deadline.saturating_duration_since(Instant::now()) / READ_ATTEMPTS;
         loop {
             let (http, server) = self.servers.current(&self.http);
             attempts.add(self.send(request, http, server.clone(), deadline));
-            // The next attempt starts after half of the remaining time, and this one continues.
+            // This attempt continues when the next one starts. A repeated write has an unknown outcome more often, so it waits longer.
             let now = Instant::now();
-            let delay = SHORTEST_ATTEMPT.max(deadline.saturating_duration_since(now) / 2);
+            let delay = SHORTEST_ATTEMPT.max(match request.is_change() {
+                true => deadline.saturating_duration_since(now) / 2,
+                false => read_interval,
+            });
             let mut next = Some(now + delay).filter(|next| *next < deadline);
             let mut failure = None;
             while let Some(result) = attempts
