@@ -8,11 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HeaderValue};
+use hyper::header::{CONNECTION, DATE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use jiff::fmt::rfc2822::DateTimePrinter;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -286,6 +287,11 @@ async fn requests<H: Handler>(
             place.set_idle();
             if response.extensions().get::<HangUp>().is_some() {
                 return Err(HangUp);
+            }
+            // hyper's cached date stands still after the clock was set back, and members compare their clocks by this header.
+            let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&jiff::Timestamp::now());
+            if let Some(date) = date.ok().and_then(|it| HeaderValue::try_from(it).ok()) {
+                response.headers_mut().entry(DATE).or_insert(date);
             }
             if old {
                 // Otherwise a client that requested keep-alive gets `close, keep-alive`.

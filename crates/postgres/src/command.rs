@@ -49,7 +49,7 @@ impl OperationLimit {
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The program is missing or not executable.
-    #[error("cannot run {program}; check postgresql.bin_dir or the configured command")]
+    #[error("cannot run {program}; check {}", spawn_suspect(.source))]
     Spawn {
         program: PathBuf,
         #[source]
@@ -70,6 +70,13 @@ pub enum CommandError {
     Cancelled { program: PathBuf },
     #[error("cannot split the command {0:?} into words")]
     Words(String),
+}
+
+fn spawn_suspect(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => "the process limit (`ulimit -u`, TasksMax)",
+        _ => "postgresql.bin_dir or the configured command",
+    }
 }
 
 /// The exit status and the captured output of a program.
