@@ -185,7 +185,7 @@ rules! {
     RaceDiverged = "race.diverged" {
         condition: "A member whose WAL is not part of the cluster's history does not take the leader lock.",
         reason: "Its latest transactions were never part of what the last leader had, so its WAL position says nothing.",
-        remedy: "Start a member that followed the last leader. If this member is all that is left, run \
+        remedy: "Start a member that followed the last leader. If this member is all that is left, or if `pg_upgrade` has created its data, run \
                  `primacy failover --candidate MEMBER`.",
     }
     RacePaused = "race.paused" {

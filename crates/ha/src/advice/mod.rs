@@ -12,7 +12,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use primacy_config::GlobalConfig;
-use primacy_model::{Cluster, Lsn, Member, MemberData, MemberName, Role, Timeline, readable_size};
+use primacy_model::{
+    Cluster, Lsn, Member, MemberData, MemberName, Role, State, Timeline, readable_size,
+};
 
 /// The running member that has the most WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +38,8 @@ pub struct Choice {
     pub different: Vec<MemberName>,
     /// The other members that report no position.
     pub absent: Vec<MemberName>,
+    /// Those of them whose agents are bringing PostgreSQL up.
+    pub recovering: Vec<MemberName>,
 }
 
 /// The WAL of a running member, according to its key.
@@ -126,8 +130,15 @@ impl Advice {
             true => "remove its tag nofailover, reload it, wait until `list` shows that, and ",
             false => "",
         };
+        let wait = match self.choice.recovering.as_slice() {
+            [] => String::new(),
+            names => format!(
+                "Wait: PostgreSQL is recovering on {}. Only if it does not start: ",
+                listed(names)
+            ),
+        };
         format!(
-            "{name} has the most WAL of the running members. {}. To continue with {name}, {first}run \
+            "{wait}{name} has the most WAL of the running members. {}. To continue with {name}, {first}run \
              `primacy failover {scope} --candidate {name}`",
             self.choice
         )
@@ -150,11 +161,22 @@ impl Choice {
             ahead: Vec::new(),
             replaying: Vec::new(),
             different: Vec::new(),
+            recovering: Vec::new(),
             absent: absent_members(cluster)
                 .filter(|name| *name != candidate && !is_restore)
                 .cloned()
                 .collect(),
         };
+        let is_recovering = |name: &&MemberName| {
+            let state = cluster.member(name).and_then(|it| it.data.state);
+            matches!(state, Some(State::Starting | State::Crashed))
+        };
+        choice.recovering = choice
+            .absent
+            .iter()
+            .filter(is_recovering)
+            .cloned()
+            .collect();
         for other in &others {
             let names = match own.filter(|own| own.end() >= other.end()) {
                 None => &mut choice.ahead,

@@ -3,6 +3,7 @@
 use primacy_model::ProblemKind;
 
 use super::{Advice, Choice};
+use crate::decision::Job;
 use crate::machine::Machine;
 use crate::race::new_store::has_been_led;
 use crate::race::state::RACE_INTERVAL;
@@ -20,7 +21,17 @@ impl Machine {
     /// Returns the member to choose while none leads. In a store that knows of no earlier leader, a primary may run elsewhere.
     pub fn advice(&self) -> Option<Advice> {
         let view = self.view.as_ref().filter(|view| has_been_led(view))?;
-        Advice::of(view, &self.global)
+        let mut advice = Advice::of(view, &self.global)?;
+        // No state in the member key stands for a crash recovery.
+        if self
+            .job
+            .as_ref()
+            .is_some_and(|it| it.job == Job::CrashRecovery)
+            && advice.choice.recovering.is_empty()
+        {
+            advice.choice.recovering.push(self.local.name.clone());
+        }
+        Some(advice)
     }
 
     fn reset_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {

@@ -134,3 +134,14 @@ fn no_advice_contradicts_that_of_a_restore() {
         ("pg3", "")
     );
 }
+
+#[test]
+fn the_advice_is_to_wait_for_a_member_that_recovers() {
+    let mut world = leaderless([None, Some((2, 1800)), Some((2, 1500))]);
+    world.cluster.members[0].data.state = Some(primacy_model::State::Starting);
+    let text = advice(&world).unwrap().text("demo");
+    assert!(
+        text.starts_with("Wait: PostgreSQL is recovering on pg1."),
+        "{text}"
+    );
+}

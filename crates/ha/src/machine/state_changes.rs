@@ -124,7 +124,11 @@ impl Machine {
                 Some(JournalEvent::Unwritable { is_planned }),
             ));
         }
-        if process != self.log.recorded.process {
+        // An observation that began before the spawn shows no process. A failed start ends its job.
+        let may_be_outdated = process.is_none()
+            && (self.job.as_ref())
+                .is_some_and(|it| matches!(it.job, Job::Start { .. } | Job::StartPrimary { .. }));
+        if process != self.log.recorded.process && !may_be_outdated {
             match (self.log.recorded.process, process) {
                 (_, Some(pid)) => changes.push((
                     format!("PostgreSQL runs as process {pid}"),

@@ -93,12 +93,8 @@ impl Divergence {
     /// Returns why the rows of this server may differ from the leader's.
     pub fn suspicion(&self) -> Option<(Rule, String)> {
         if let Some((timeline, at)) = self.left_history {
-            let mut text =
+            let text =
                 format!("the cluster left timeline {timeline} at {at}, but my WAL continues on it");
-            if timeline == Timeline(1) && self.former_primary {
-                text +=
-                    " (if pg_upgrade has created this data, choose it with `failover --candidate`)";
-            }
             return Some((Rule::RaceDiverged, text));
         }
         if let Some(name) = &self.superseded_by {
