@@ -261,11 +261,20 @@ impl Server {
             }
             request.timeout
         };
+        let end_senders = async {
+            let lost = lost_consumers(senders.as_ref()).await;
+            // The exit of a lost successor's walsender must not count as its confirmation.
+            let others = Vec::from_iter(senders.iter().flatten().filter(|it| !lost.contains(it.0)));
+            let unneeded = standbys::end_unneeded(others, &policy.successors, &has_checkpoint);
+            tokio::select! {
+                never = self.end_lost_consumers(identity, &lost) => never,
+                never = unneeded => never,
+            }
+        };
         let (has_ended, timeout) = tokio::select! {
             has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => (has_ended, request.timeout),
             timeout = stalled => (false, timeout),
-            never = self.end_lost_consumers(identity, senders.as_ref()) => match never {},
-            never = standbys::end_unneeded(senders.as_ref(), &policy.successors, &has_checkpoint) => match never {},
+            never = end_senders => match never {},
         };
         if !has_ended {
             mode = self.escalate(identity, request.mode, timeout).await?;
@@ -329,16 +338,7 @@ impl Server {
     }
 
     /// Terminates the walsenders whose hosts were lost before the stop. With a full socket, they would delay the shutdown checkpoint.
-    async fn end_lost_consumers(
-        &self,
-        identity: PostmasterIdentity,
-        senders: Option<&Senders>,
-    ) -> Infallible {
-        let pids = Vec::from_iter(senders.into_iter().flat_map(Senders::keys).copied());
-        let is_lost = |pid: &i32| retransmits(*pid, LOST_HOST_RETRANSMISSIONS) == Some(true);
-        let search =
-            tokio::task::spawn_blocking(move || Vec::from_iter(pids.into_iter().filter(is_lost)));
-        let lost = search.await.unwrap_or_default();
+    async fn end_lost_consumers(&self, identity: PostmasterIdentity, lost: &[i32]) -> Infallible {
         if lost.is_empty() {
             return std::future::pending().await;
         }
@@ -598,6 +598,14 @@ impl Server {
             ))),
         }
     }
+}
+
+async fn lost_consumers(senders: Option<&Senders>) -> Vec<i32> {
+    let pids = Vec::from_iter(senders.into_iter().flat_map(Senders::keys).copied());
+    let is_lost = |pid: &i32| retransmits(*pid, LOST_HOST_RETRANSMISSIONS) == Some(true);
+    let search =
+        tokio::task::spawn_blocking(move || Vec::from_iter(pids.into_iter().filter(is_lost)));
+    search.await.unwrap_or_default()
 }
 
 struct Events {

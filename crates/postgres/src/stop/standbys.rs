@@ -12,7 +12,7 @@ use procfs::process::Process;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{Senders, Successors};
+use super::{Sender, Successors};
 use crate::activity::Connections;
 use crate::postmaster;
 
@@ -42,6 +42,8 @@ impl Watched {
     /// Returns whether the walsender has done all that the shutdown needs of it so far.
     fn measure(&mut self, connections: &Connections, has_checkpoint: bool) -> bool {
         if !postmaster::is_alive(self.process) {
+            // An exit after a standstill may be that of `wal_sender_timeout`.
+            self.is_terminated |= self.still_checks >= STILL_CHECKS && self.last.queued != Some(0);
             self.still_checks = 0;
             return has_checkpoint && !self.is_terminated;
         }
@@ -63,7 +65,7 @@ impl Watched {
 }
 
 pub(super) async fn end_unneeded(
-    senders: Option<&Senders>,
+    senders: Vec<(&i32, &Sender)>,
     successors: &Successors,
     has_checkpoint: &AtomicBool,
 ) -> Infallible {
@@ -72,10 +74,7 @@ pub(super) async fn end_unneeded(
         Successors::Itself => &[][..],
         Successors::OneOf(names) => names,
     };
-    let physical = senders
-        .into_iter()
-        .flatten()
-        .filter(|(_, it)| it.logical.is_none());
+    let physical = senders.into_iter().filter(|(_, it)| it.logical.is_none());
     let mut watched = Vec::from_iter(physical.filter_map(|(&pid, sender)| {
         Some(Watched {
             process: PostmasterIdentity {
