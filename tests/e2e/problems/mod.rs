@@ -5,6 +5,7 @@ mod check;
 mod commands;
 mod disks;
 mod incidents;
+mod jobs;
 mod lost_commits;
 mod older_data;
 mod replicas;
