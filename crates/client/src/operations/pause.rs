@@ -74,6 +74,11 @@ pub fn before_rekey(leader: &Member) -> Value {
     json!({REKEY: {"leader": leader.name, "api_url": leader.data.api_url}})
 }
 
+/// Returns whether these settings, which an agent may have saved, are from an unfinished change of keys.
+pub fn is_for_rekey(settings: &Map) -> bool {
+    settings.contains_key(REKEY) && settings.get("pause").and_then(scalar::parse_bool) == Some(true)
+}
+
 /// Returns the member that led when the keys began to change, while the pause lasts.
 pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
     let record = cluster

@@ -6,12 +6,14 @@ use primacy_client::check::{Failover, Report, judge};
 use primacy_client::observe::facts::{
     Depth, RESPONSE_TIMEOUT, collect, failover_report_of, incident, read_with_members,
 };
+use primacy_client::operations::pause::is_for_rekey;
 use primacy_model::{MemberName, Problem, ProblemKind};
 use primacy_net::CertificateSource;
 use tokio::time::Instant;
 
 use crate::context::Context;
 use crate::error::refuse;
+use crate::host::cached_settings;
 use crate::{Failure, haproxy};
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
@@ -49,6 +51,16 @@ async fn expired_keys(context: &Context) -> Option<String> {
     ))
 }
 
+/// Explains a store without a majority during `rekey`. The usual remedy would give up hosts that only have other keys.
+fn unfinished_rekey(context: &Context) -> Option<Problem> {
+    let data_dir = context.section("postgresql")?["data_dir"].as_str()?;
+    let text = "the store has no majority, and `primacy rekey` is unfinished: hosts with different keys cannot reach each other. \
+        On a member with the new keys, run `primacy invite --address HOST | ssh HOST primacy join --rekey` for each host that is up, the leader too. \
+        If most voters are down, start them first";
+    is_for_rekey(&cached_settings(data_dir.as_ref()))
+        .then(|| Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, text))
+}
+
 /// `switchover --dry-run`.
 pub(super) async fn dry_run(context: &mut Context) -> Result<(), Failure> {
     let report = switchover_report(context).await.map_err(untested)?;
@@ -80,7 +92,7 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
             let local = context.local_member(&target);
             return Ok(Report {
                 incident: incident(&remote, None, local.as_slice()).await,
-                problems: vec![*problem],
+                problems: vec![unfinished_rekey(context).unwrap_or(*problem)],
                 ..Report::new(Failover::Fails("the store has no majority".into()))
             });
         }
