@@ -31,6 +31,8 @@ fn seals(local: &Local, server: &Observation) -> bool {
     local.takeover_method != TakeoverMethod::Unsupported
         && server.major_version.is_some_and(|major| major >= 13)
         && wal.is_none_or(waits)
+        // The catalogs of a delayed standby may show a writer long after its correction.
+        && wal.is_none_or(|wal| !wal.is_primary() || wal.all_commits_wait())
 }
 
 /// The member key's value.
@@ -78,6 +80,8 @@ pub(crate) fn data(
             || memory.own_wal.may_be_overwritten(),
         is_restore: server.restore && !memory.start.copied && global.standby_cluster.is_none(),
         seals: seals(local, server),
+        has_asynchronous_writers: global.synchronous_mode != SynchronousMode::Off
+            && (server.wal.as_ref()).is_some_and(|wal| wal.is_primary() && !wal.all_commits_wait()),
         lacks_repair: global.synchronous_mode != SynchronousMode::Off
             && !(local.use_pg_rewind || local.remove_on_divergence),
         false_alarm: memory.seal.false_alarm,

@@ -250,7 +250,7 @@ rules! {
                     every member supports it.",
         reason: "Otherwise the old leader could acknowledge commits that the new one lacks.",
         remedy: "`primary_silence_timeout` describes the requirements. A member with Patroni, or with `synchronous_commit: off`, does not \
-                 meet them.",
+                 meet them. Neither does a subscription, role, or database with that setting: `primacy check` names it.",
     }
     SealUnconfirmed = "seal.unconfirmed" {
         condition: "More than half of the members except the leader must confirm its silence, enough synchronous standbys among them. \

@@ -32,6 +32,7 @@ mod tags;
 mod time;
 mod upgrade;
 mod verdict;
+mod writer;
 
 pub use addresses::shared_addresses;
 pub use backup::{BackupResults, FailedRun, RestoreTest};
@@ -73,6 +74,7 @@ pub use upgrade::{
     UpgradeMarker, UpgradePhase, UpgradeRecord, UpgradeState, UpgradeStep,
 };
 pub use verdict::Verdict;
+pub use writer::AsynchronousWriter;
 
 /// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,
 /// so that Patroni members treat it as a peer of the 4.1 line.

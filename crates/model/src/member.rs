@@ -85,6 +85,8 @@ pub struct MemberData {
     pub is_restore: bool,
     /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
     pub seals: bool,
+    /// The primary of a synchronous cluster knows of commits that wait for no standby. Patroni ignores the field.
+    pub has_asynchronous_writers: bool,
     /// The member has been the primary on its timeline for `ttl`. Patroni ignores the field.
     pub is_settled: bool,
     /// In synchronous mode: only an operator could repair the member after its WAL has diverged. Patroni ignores the field.
@@ -296,6 +298,8 @@ impl MemberData {
             map.shift_remove("replaying_local_wal") == Some(Value::Bool(true));
         data.is_restore = map.shift_remove("restore") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
+        data.has_asynchronous_writers =
+            map.shift_remove("async_writers") == Some(Value::Bool(true));
         data.is_settled = map.shift_remove("settled") == Some(Value::Bool(true));
         data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
         data.false_alarm =
@@ -395,6 +399,10 @@ impl MemberData {
         );
         put("restore", self.is_restore.then_some(Value::Bool(true)));
         put("seal", self.seals.then(|| json!(1)));
+        put(
+            "async_writers",
+            self.has_asynchronous_writers.then_some(Value::Bool(true)),
+        );
         put("settled", self.is_settled.then_some(Value::Bool(true)));
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));

@@ -23,7 +23,7 @@ pub struct Profile {
     pub addresses: BTreeSet<String>,
     /// The setting that delays or ends replay, with its value.
     pub replay_limit: Option<String>,
-    /// The roles and databases whose commits wait for no standby: `in database shop (synchronous_commit = off)`.
+    /// The subscriptions, roles, and databases whose commits wait for no standby: `in database shop (synchronous_commit = off)`.
     pub unconfirmed_commits: Vec<String>,
     /// The databases that have unlogged tables.
     pub unlogged: Vec<String>,

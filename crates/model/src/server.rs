@@ -164,6 +164,8 @@ pub struct WalStatus {
     /// `restore_command` is set.
     pub restore_command: bool,
     pub synchronous_commit: String,
+    /// The exceptions from `synchronous_commit` that the catalogs show.
+    pub asynchronous_writers: Vec<crate::AsynchronousWriter>,
     /// `synchronous_standby_names` in effect for this session.
     pub synchronous_standby_names: String,
     /// The timeline that the control file names: behind `timeline` until the first checkpoint after a
@@ -184,6 +186,12 @@ impl WalStatus {
     /// Whether the server is out of recovery.
     pub fn is_primary(&self) -> bool {
         self.timeline.is_some()
+    }
+
+    /// Returns whether the commits of all known writers wait for the synchronous standbys.
+    pub fn all_commits_wait(&self) -> bool {
+        !matches!(self.synchronous_commit.as_str(), "off" | "local")
+            && self.asynchronous_writers.is_empty()
     }
 
     /// The timeline that [`WalStatus::position`] is on. The control file's may be an older one.

@@ -8,6 +8,7 @@
 mod activity;
 mod archive;
 mod arguments;
+mod asynchronous_writers;
 pub mod backup;
 mod backup_label;
 mod bootstrap;

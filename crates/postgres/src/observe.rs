@@ -194,6 +194,12 @@ impl Server {
         if status.timeline_in_use().is_none() {
             status.replay_timeline = self.replayed_timeline(&status, deadline).await;
         }
+        // Only the HA loop asks for slots. Health checks use its result.
+        if options.slots {
+            let visible = status.flush_lsn.max(status.replay_lsn);
+            self.update_asynchronous_writers(visible, deadline).await;
+        }
+        status.asynchronous_writers = self.asynchronous_writers();
         Ok((status, identifier))
     }
 
@@ -408,6 +414,7 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
             .and_then(Timeline::known),
         restore_command: !text(&json["restore_command"]).is_empty(),
         synchronous_commit: text(&json["synchronous_commit"]),
+        asynchronous_writers: Vec::new(),
         synchronous_standby_names: text(&json["synchronous_standby_names"]),
         checkpoint_timeline: timeline(&json["checkpoint_timeline"]),
         senders: json["senders"]

@@ -80,6 +80,7 @@ pub(crate) struct Memory {
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
     /// The last attempt to read the replay timeline failed, and the log says so.
     pub(crate) replay_timeline_unknown: bool,
+    pub(crate) asynchronous_writers: crate::asynchronous_writers::KnownWriters,
     /// The last output of pg_controldata.
     pub(crate) control: Option<(ControlSource, ControlFile)>,
     /// This agent has begun to create a cluster in the data directory.

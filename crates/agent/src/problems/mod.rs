@@ -15,6 +15,7 @@ mod server;
 mod shutdown;
 mod steps;
 mod store;
+mod subscriptions;
 pub(crate) mod verdict;
 mod writes;
 

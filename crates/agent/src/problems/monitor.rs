@@ -226,6 +226,7 @@ impl Monitor {
             expiry::of_routers(scope, &self.routers.statuses(), wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
             super::ignored::problems(&status, &self.server),
+            super::subscriptions::problems(&status),
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
             self.routers.problems(&status, survey),
@@ -547,7 +548,10 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
                 .filter(|it| it.keeps_failing())
                 .count(),
         ),
-        cluster::observed_slots(status).len(),
+        [
+            cluster::observed_slots(status).len(),
+            super::subscriptions::asynchronous_writers(status).len(),
+        ],
         cluster,
         flags,
     )

@@ -516,6 +516,12 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         self.is_synchronous()
             && !self.global.primary_silence_timeout.is_zero()
             && self.cluster.members.iter().all(|it| it.data.seals)
+            && !self.has_asynchronous_writers()
+    }
+
+    fn has_asynchronous_writers(&self) -> bool {
+        self.leaders_profile()
+            .is_some_and(|it| !it.unconfirmed_commits.is_empty())
     }
 
     fn failover(

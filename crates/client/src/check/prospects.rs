@@ -27,6 +27,8 @@ pub enum Prospect {
         needs_primacy: bool,
     },
     ShortLease,
+    /// The writers that the verdict names keep the fast failover off.
+    SynchronousWriters,
 }
 
 impl Facts<'_> {
@@ -71,6 +73,8 @@ impl Facts<'_> {
         } else if !patroni.is_empty() {
             let names = patroni.iter().map(|it| it.name.clone());
             found.push(Prospect::ReplacePatroni(names.collect(), silence));
+        } else if self.commits_wait() && self.has_asynchronous_writers() {
+            found.push(Prospect::SynchronousWriters);
         }
         found
     }
@@ -112,6 +116,7 @@ impl fmt::Display for Prospect {
                 )
             }
             Prospect::SetLocksFirst => f.write_str("Patroni and Primacy have different defaults on PostgreSQL 19, which can stop a standby's replay. Before you replace a member, run `patronictl edit-config -p max_locks_per_transaction=64`."),
+            Prospect::SynchronousWriters => f.write_str("The standbys wait for the leader's lease, because a needless failover would lose those commits. For a fast failover, set synchronous_commit = on there, with ALTER SUBSCRIPTION, ALTER ROLE, or ALTER DATABASE."),
             Prospect::ShortLease => f.write_str("With Primacy's leader_ttl: 4, it would take about 5 s. A stall of 2.5 s would then stop a healthy primary, which can lose commits."),
         }
     }

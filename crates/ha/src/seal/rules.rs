@@ -131,6 +131,9 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     } else if !cluster.failsafe.is_empty() && !cluster.failsafe.contains_key(s.me()) {
         // Without the store, the leader continues if all members in /failsafe accept it. It would not ask this one.
         "this member is not in /failsafe"
+    } else if let Some(writer) = s.wal().and_then(|wal| wal.asynchronous_writers.first()) {
+        // The leader may not have published that yet, or may have an earlier release.
+        return Some(format!("commits {writer} wait for no standby"));
     } else if let Some(member) = unsupported {
         return Some(format!(
             "{} does not support faster failovers (another version, or synchronous_commit is off)",

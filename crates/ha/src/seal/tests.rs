@@ -104,6 +104,17 @@ fn seal_silence_is_confirmed_by_other_members() {
 }
 
 #[test]
+fn seal_closed_while_a_known_writer_waits_for_no_standby() {
+    let subscribes = |w: &mut World| w.wal().asynchronous_writers = vec![Default::default()];
+    let standby = silent("pg2", 1000).with(subscribes);
+    assert_eq!(standby.because(Rule::SealClosed), Step::Wait);
+    // Standbys of earlier releases obey the leader's key.
+    let w = World::of("pg1").sync("pg1", &["pg2"]).with(subscribes);
+    let data = crate::member::data(&w.local, &w.global, &w.memory, &w.server, None);
+    assert!(!data.seals && data.has_asynchronous_writers);
+}
+
+#[test]
 fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
     let contradicted = silent("pg2", 1000).with(confirmed_by("pg3", 100));
     assert!(matches!(

@@ -134,8 +134,7 @@ impl Machine {
     /// Remembers whether commits wait for standbys. A server that has crashed no longer shows that.
     pub(crate) fn note_commit_mode(&mut self) {
         if let Some(wal) = &self.server.wal {
-            self.memory.start.commits_wait =
-                !matches!(wal.synchronous_commit.as_str(), "off" | "local");
+            self.memory.start.commits_wait = wal.all_commits_wait();
         }
     }
 }

@@ -184,6 +184,8 @@ kinds! {
         => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
     SlotUnknown "slot.unknown" Warning: "A slot on the leader belongs to no member and is not in `slots` or `ignore_slots`, or a slot existed before its server joined the cluster. A failover loses it."
         => "Add it to `slots` or `ignore_slots`, or drop it.";
+    SubscriptionAsynchronous "subscription.asynchronous" Warning: "In synchronous mode, a subscription confirms rows to its publisher before a standby has them. A failover can lose those rows, and waits for the leader's lease."
+        => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in its database. For pglogical, set `pglogical.synchronous_commit = on`.";
     SubscriptionCannotConnect "subscription.cannot-connect" Warning: "The leader can log in to the publisher of a subscription, and a member that may take over cannot. Or the subscription has stopped, and the leader cannot. Only `primacy check` finds it."
         => "Admit all members in the publisher's `pg_hba.conf` and firewall, and give each the password file or certificate that the connection needs.";
 

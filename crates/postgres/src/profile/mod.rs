@@ -43,10 +43,6 @@ const QUERY: &str = "SET lc_messages = 'C'; \
             ARRAY(SELECT o FROM unnest(options) o WHERE o ~ \
                 '^(map|clientcert|clientname|pamservice|radiusservers|ldap(server|port|scheme|tls|basedn|prefix|suffix|search[a-z]+))=') AS options \
         FROM pg_hba_file_rules WHERE type IS NOT NULL) r), \
-    'defaults', (SELECT coalesce(json_agg(d), '[]') FROM ( \
-        SELECT rolname AS role, datname AS database, lower(split_part(c, '=', 2)) AS level \
-        FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database b ON b.oid = setdatabase, unnest(setconfig) c \
-        WHERE c ~* '^synchronous_commit=(off|local|false|no|0)$' ORDER BY 2, 1) d), \
     'flush_lags', (SELECT coalesce(json_object_agg(application_name, (extract(epoch FROM flush_lag) * 1e6)::bigint), '{}') \
         FROM pg_stat_replication WHERE flush_lag >= '0'), \
     'tablespaces', (SELECT coalesce(json_agg(json_build_array(spcname, oid::text)), '[]') FROM pg_tablespace WHERE spcname !~ '^pg_'), \
@@ -58,7 +54,6 @@ struct Catalog {
     library_directory: String,
     settings: Vec<Setting>,
     rules: Vec<Rule>,
-    defaults: Vec<CommitDefault>,
     flush_lags: BTreeMap<String, u64>,
     /// Names and OIDs.
     tablespaces: Vec<(String, String)>,
@@ -110,26 +105,6 @@ impl Rule {
     }
 }
 
-/// A value of `synchronous_commit` from `ALTER ROLE` or `ALTER DATABASE` with which commits wait for no standby.
-#[derive(Deserialize)]
-struct CommitDefault {
-    role: Option<String>,
-    database: Option<String>,
-    level: String,
-}
-
-impl CommitDefault {
-    fn to_profile(&self) -> String {
-        let sessions = match (&self.role, &self.database) {
-            (Some(role), Some(database)) => format!("of role {role} in database {database}"),
-            (Some(role), None) => format!("of role {role}"),
-            (None, Some(database)) => format!("in database {database}"),
-            (None, None) => "of all roles".to_owned(),
-        };
-        format!("{sessions} (synchronous_commit = {})", self.level)
-    }
-}
-
 impl Server {
     /// Returns the profile without the member's addresses, and the configured programs and libraries that are missing.
     pub async fn profile(
@@ -139,6 +114,7 @@ impl Server {
     ) -> Result<(Profile, Vec<MissingFile>), Error> {
         let session = self.connect(deadline).await?;
         let catalog: Catalog = document(&session, QUERY, deadline).await?;
+        let are_writers_known = self.read_asynchronous_writers(deadline).await;
         let mut profile = Profile {
             settings: catalog
                 .settings
@@ -149,14 +125,17 @@ impl Server {
             replay_limit: Some(catalog.setting("recovery_min_apply_delay"))
                 .filter(|it| *it != "0")
                 .map(|it| format!("recovery_min_apply_delay = {it}")),
-            unconfirmed_commits: catalog
-                .defaults
-                .iter()
-                .map(CommitDefault::to_profile)
+            unconfirmed_commits: (self.asynchronous_writers().iter())
+                .map(ToString::to_string)
                 .collect(),
             flush_lags: catalog.flush_lags.clone(),
             ..Profile::default()
         };
+        if !are_writers_known {
+            profile
+                .untested
+                .push("synchronous_commit of subscriptions, roles, and databases".into());
+        }
         let mut libraries = defaults::add(&session, &mut profile, deadline).await;
         if with_databases {
             self.add_subscriptions(&session, &mut profile, deadline)
