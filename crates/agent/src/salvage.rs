@@ -24,6 +24,7 @@ pub(crate) struct Salvager {
     /// `None` if this member leads a standby cluster.
     leader: Option<Member>,
     promoted_at: Option<Timestamp>,
+    cluster: Cluster,
     peers: HttpClient,
     journal: Arc<Journal>,
 }
@@ -46,6 +47,7 @@ impl Salvager {
             member: member.clone(),
             leader: leader.cloned(),
             promoted_at: last.and_then(|it| it.timestamp.as_ref()?.parse().ok()),
+            cluster: cluster.cloned().unwrap_or_default(),
             peers: peers.clone(),
             journal: Arc::clone(journal),
         }
@@ -90,7 +92,8 @@ impl Salvager {
     }
 
     async fn save(&self, server: &Server, request: &SalvageRequest, leader: Option<&Member>) {
-        let Some(lost) = server.salvage(request, self.last_promotion(leader)).await else {
+        let promotion = |fork| self.promotion(server, leader, fork);
+        let Some(lost) = server.salvage(request, promotion).await else {
             return;
         };
         let text = lost.describe(&self.member);
@@ -102,14 +105,46 @@ impl Salvager {
         self.journal.keep_event(&self.member, text, Some(event));
     }
 
-    /// Only the leader's journal shows what `/sync` was when it took over. Patroni has none.
-    async fn last_promotion(&self, leader: Option<&Member>) -> Option<(Promotion, Lsn)> {
-        let until = self
-            .promoted_at
-            .and_then(|at| at.checked_add(HISTORY_MARGIN).ok());
+    /// Returns the promotion at an earlier `fork`, or else the last one of the leader.
+    async fn promotion(
+        &self,
+        server: &Server,
+        leader: Option<&Member>,
+        fork: Option<Lsn>,
+    ) -> Option<(Promotion, Lsn)> {
+        let leader = leader?;
+        let found = match fork {
+            Some(fork) => self.earlier_promotion(fork).await,
+            None => self.last_promotion(leader, self.promoted_at).await,
+        };
+        // Such writers have seen their commits succeed. After a reboot, only the leader's catalogs show them.
+        let all_waited =
+            !leader.data.has_asynchronous_writers && server.asynchronous_writers().is_empty();
+        found.filter(|(promotion, _)| all_waited || *promotion != Promotion::Confirmed)
+    }
+
+    async fn earlier_promotion(&self, fork: Lsn) -> Option<(Promotion, Lsn)> {
+        let entries = self.cluster.history.as_ref()?.entries.iter();
+        let index = entries.clone().position(|it| it.switch_lsn == fork)?;
+        let mut entries = entries.skip(index);
+        let (entry, next) = (entries.next()?, entries.next()?);
+        let member = self.cluster.member(entry.new_leader.as_deref()?)?;
+        let at = entry.timestamp.as_ref()?.parse().ok()?;
+        // The member may have been promoted again within the margin.
+        let found = self.last_promotion(member, Some(at)).await;
+        found.filter(|(_, position)| *position < next.switch_lsn)
+    }
+
+    /// Only a member's own journal shows what `/sync` was when it took over. Patroni has none.
+    async fn last_promotion(
+        &self,
+        member: &Member,
+        promoted_at: Option<Timestamp>,
+    ) -> Option<(Promotion, Lsn)> {
+        let until = promoted_at.and_then(|at| at.checked_add(HISTORY_MARGIN).ok());
         let until = until.map(|at| format!("&until={at}")).unwrap_or_default();
         let url = route(
-            leader?.data.api_url.as_ref()?,
+            member.data.api_url.as_ref()?,
             &format!("journal?limit={JOURNAL_ENTRIES}{until}"),
         )?;
         let response = self.peers.get(&url, within(ASK_TIMEOUT)).await.ok()?;

@@ -25,6 +25,8 @@ const SEGMENT_HEADER: u64 = 40;
 pub(super) struct Fork {
     pub(super) timeline: Timeline,
     pub(super) lsn: Lsn,
+    /// A promotion in the leader's history ended the timeline here.
+    pub(super) is_promotion: bool,
     /// The leader's last promotion ended the timeline here.
     pub(super) is_last_promotion: bool,
 }
@@ -75,6 +77,7 @@ impl Server {
             }
         }
         fork.lsn = comparison?.first_difference(fork.lsn).await?;
+        fork.is_promotion = false;
         fork.is_last_promotion = false;
         Ok(Some(fork))
     }
@@ -92,6 +95,7 @@ fn by_history(mine: &Lineage, theirs: &Lineage) -> Option<Fork> {
         fork = Some(Fork {
             timeline,
             lsn: end.min(theirs[index].1),
+            is_promotion: end > theirs[index].1,
             is_last_promotion: end > theirs[index].1 && Some(theirs[index].1) == last_promotion,
         });
         if end != theirs[index].1 {
@@ -216,6 +220,7 @@ mod tests {
             let expected = Fork {
                 timeline: Timeline(timeline),
                 lsn: Lsn(lsn),
+                is_promotion: true,
                 is_last_promotion: true,
             };
             assert_eq!(by_history(&mine, &theirs), Some(expected));

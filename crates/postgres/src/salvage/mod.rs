@@ -65,12 +65,12 @@ impl Server {
     /// Saves what the leader lacks, and returns what that was. Returns `None` if the data has not diverged, if an earlier call has saved
     /// it, and after a cancellation. The server must be stopped. It is stopped afterwards too, but may need a crash recovery.
     ///
-    /// `promotion` yields the leader's last promotion with its position. If that promotion has left the commits behind, and the application
-    /// cannot miss them, only the WAL is kept.
-    pub async fn salvage(
+    /// `promotion` yields the promotion that has left the commits behind, with its position. Its argument is the fork, or `None` for the
+    /// leader's last promotion. If the application cannot miss the commits, only the WAL is kept.
+    pub async fn salvage<F: Future<Output = Option<(Promotion, Lsn)>>>(
         &self,
         request: &SalvageRequest,
-        promotion: impl Future<Output = Option<(Promotion, Lsn)>>,
+        promotion: impl FnOnce(Option<Lsn>) -> F,
     ) -> Option<LostCommits> {
         let until = OperationLimit {
             deadline: Instant::now() + self.settings().salvage.timeout,
@@ -99,7 +99,9 @@ impl Server {
         if report.commits == Some(0) {
             return Some(report.summary(None));
         }
-        if diverged.fork.is_last_promotion {
+        if diverged.fork.is_promotion {
+            let promotion =
+                promotion((!diverged.fork.is_last_promotion).then_some(diverged.fork.lsn));
             // What a standby has confirmed says nothing about a later timeline of this member.
             let has_ended_there = diverged.segments.timeline() == diverged.fork.timeline;
             report.promotion = match promotion.await.filter(|(_, at)| *at >= diverged.fork.lsn) {
@@ -221,6 +223,7 @@ impl Server {
         let fork = known.unwrap_or(Fork {
             timeline: segments.timeline(),
             lsn: segments.start(),
+            is_promotion: false,
             is_last_promotion: false,
         });
         let mut commits = Commits::default();

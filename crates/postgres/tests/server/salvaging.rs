@@ -167,7 +167,7 @@ fn request(leader: &Node) -> SalvageRequest {
 
 async fn salvage(node: &Node, leader: &Node) -> LostCommits {
     node.server
-        .salvage(&request(leader), async { None })
+        .salvage(&request(leader), |_| async { None })
         .await
         .unwrap()
 }
@@ -179,7 +179,12 @@ async fn rewind(node: &Node, leader: &Node) -> Option<LostCommits> {
         checkpoint_confirmed: true,
     };
     let mut lost = None;
-    let salvage = async { lost = node.server.salvage(&request(leader), async { None }).await };
+    let salvage = async {
+        lost = node
+            .server
+            .salvage(&request(leader), |_| async { None })
+            .await
+    };
     let outcome = node.server.rewind_after(salvage, &source, until()).await;
     assert_eq!(outcome.unwrap(), RewindOutcome::Rewound);
     node.start(Some(leader)).await;
@@ -484,7 +489,7 @@ server_test!(salvaging, without_lost_commits_no_directory_appears, {
         ..request(&old)
     };
     new.stop(StopMode::Fast).await;
-    assert_eq!(new.server.salvage(&healthy, async { None }).await, None);
+    assert_eq!(new.server.salvage(&healthy, |_| async { None }).await, None);
     new.start(Some(&old)).await;
     promote(&new, &old).await;
     old.sql("BEGIN; INSERT INTO t VALUES (1); ROLLBACK");
@@ -512,7 +517,9 @@ server_test!(
         let began = Instant::now();
         let lost = old
             .server
-            .salvage(&request(&new), async { Some((Promotion::Confirmed, fork)) })
+            .salvage(&request(&new), |_| async {
+                Some((Promotion::Confirmed, fork))
+            })
             .await
             .unwrap();
         println!("counting and keeping took {:?}", began.elapsed());
@@ -524,7 +531,7 @@ server_test!(
         let read = |directory: &Path| std::fs::read(directory.join(&segment)).unwrap();
         assert!(read(directory(&lost)) == read(&old.data_dir.join("pg_wal")));
         assert_eq!(
-            old.server.salvage(&request(&new), async { None }).await,
+            old.server.salvage(&request(&new), |_| async { None }).await,
             None,
             "it is saved once"
         );
@@ -541,7 +548,7 @@ server_test!(
         let earlier = async { Some((Promotion::Confirmed, Lsn(fork.0 - 8))) };
         assert_eq!(
             old.server
-                .salvage(&request(&new), earlier)
+                .salvage(&request(&new), |_| earlier)
                 .await
                 .unwrap()
                 .saved,
@@ -651,7 +658,11 @@ server_test!(salvaging, the_report_names_what_a_fault_has_prevented, {
         let mut settings = Settings::clone(&usual);
         change(&mut settings);
         old.server.replace_settings(settings);
-        let lost = old.server.salvage(&request, async { None }).await.unwrap();
+        let lost = old
+            .server
+            .salvage(&request, |_| async { None })
+            .await
+            .unwrap();
         assert_eq!(old.observe().await.process, Process::Absent);
         assert!(lost.may_be_missed());
         lost
@@ -739,7 +750,8 @@ server_test!(
         )
         .await;
         let (server, first) = (old.server.clone(), request(&new));
-        let mut interrupted = Box::pin(async move { server.salvage(&first, async { None }).await });
+        let mut interrupted =
+            Box::pin(async move { server.salvage(&first, |_| async { None }).await });
         tokio::select! {
             lost = &mut interrupted => panic!("it did not wait: {lost:?}"),
             () = wait_for(&new, "count(*) = 1 FROM pg_locks WHERE NOT granted") => {}
