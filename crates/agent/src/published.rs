@@ -54,6 +54,7 @@ pub struct StatusSnapshot {
     pub may_have_diverged: bool,
     /// The server has less WAL than it has confirmed before.
     pub has_lost_wal: bool,
+    pub replay: primacy_ha::ReplayMeter,
     /// Why the member's data may not lead or be replaced, and the text.
     pub data_problem: Option<(ProblemKind, String)>,
     /// The member to choose while none leads.

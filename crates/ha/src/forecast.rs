@@ -16,6 +16,7 @@ use crate::decision::Reason;
 use crate::lease::state::Lease;
 use crate::race::lost_race;
 use crate::race::state::{PeerReport, Peers};
+use crate::replay::ReplayMeter;
 use crate::rules::Rule;
 use crate::seal::SealAnswers;
 use crate::situation::{Local, Memory, Situation, StoreView};
@@ -81,7 +82,10 @@ impl Forecast {
         let yields = |rule| {
             matches!(
                 rule,
-                Rule::RacePeerAhead | Rule::RacePeerSite | Rule::RacePeerPriority
+                Rule::RacePeerAhead
+                    | Rule::RacePeerSite
+                    | Rule::RacePeerPriority
+                    | Rule::RacePeerReplay
             )
         };
         match self.winners.len() {
@@ -184,6 +188,7 @@ impl Race<'_> {
             },
             memory: &Memory {
                 role: Role::Replica,
+                replay: ReplayMeter::showing(report.replay),
                 last_timeline: leader
                     .map_or(report.timeline, |it| self.before.member(it)?.data.timeline),
                 ..Memory::default()

@@ -109,6 +109,7 @@ pub(crate) fn data(
                 .filter(|_| memory.role == Role::StandbyLeader);
             data.timeline = wal.timeline_in_use().or(restored).or(memory.last_timeline);
             data.is_replaying_local_wal = wal.is_replaying_local_wal;
+            data.has_replay_lag = memory.replay.is_lagging;
             data.receive_lsn = wal.receive_lsn.known();
             data.replay_lsn = wal.replay_lsn.known();
             data.replication_state = wal.replication_state();

@@ -106,6 +106,11 @@ rules! {
         reason: "Applications usually run near the primary.",
         remedy: "To move the leader, run `primacy switchover --site`.",
     }
+    RacePeerReplay = "race.peer-replay" {
+        condition: "A candidate with replay lag leaves the leader lock for 5 s to one without, if position, site, and priority are equal.",
+        reason: "A new primary accepts writes only after it has replayed its WAL.",
+        remedy: "To prefer a member in any case, give it a higher `failover_priority`.",
+    }
     RacePeerPriority = "race.peer-priority" {
         condition: "Of several candidates with the same WAL position, the one with the highest `failover_priority` takes the leader \
                     lock.",
@@ -244,6 +249,11 @@ rules! {
         reason: "The leader then acknowledges no commit that the standbys lack, so they can replace it before its lease has expired.",
         remedy: "None. If healthy leaders are replaced, raise `primary_silence_timeout` above the longest pause of the network or the \
                  hypervisor.",
+    }
+    SealReplay = "seal.replay" {
+        condition: "A standby replaces a silent leader before its lease has expired only when it has nearly replayed its WAL.",
+        reason: "It could accept no writes before that. Replay continues while it waits, and the leader may return.",
+        remedy: "Remove the cause of the replay lag, which is usually the standby's disk.",
     }
     SealClosed = "seal.closed" {
         condition: "Standbys replace a silent leader before its lease has expired only in synchronous mode, outside of a pause, and if \

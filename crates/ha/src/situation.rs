@@ -16,6 +16,7 @@ use crate::lease::state::{FenceState, Lease};
 use crate::lost_wal::state::OwnWal;
 use crate::operation::state::{PendingOperation, Shutdown};
 use crate::race::state::{Peers, RaceProgress};
+use crate::replay::ReplayMeter;
 use crate::replication::state::SyncProgress;
 use crate::rewind::state::Divergence;
 use crate::rules::Rule;
@@ -142,6 +143,8 @@ pub struct Memory {
     pub own_wal: OwnWal,
     /// What a member remembers for the leader race.
     pub race: RaceProgress,
+    /// The WAL that this standby has yet to replay.
+    pub replay: ReplayMeter,
     /// The steps before and after a promotion.
     pub promotion: PromotionProgress,
     /// The connection of a standby to its upstream.
@@ -176,6 +179,7 @@ impl Default for Memory {
             divergence: Divergence::default(),
             own_wal: OwnWal::default(),
             race: RaceProgress::default(),
+            replay: ReplayMeter::default(),
             promotion: PromotionProgress::default(),
             follow: FollowProgress::default(),
             upgrade: UpgradeProgress::default(),

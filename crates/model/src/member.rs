@@ -81,6 +81,8 @@ pub struct MemberData {
     pub may_have_diverged: bool,
     /// The standby has not reached the end of its own WAL, so it has more than `xlog_location`. Patroni ignores the field.
     pub is_replaying_local_wal: bool,
+    /// The standby has needed seconds to replay its WAL for some time. Patroni ignores the field.
+    pub has_replay_lag: bool,
     /// The data is a point-in-time restore, which lacks later WAL on purpose. Patroni ignores the field.
     pub is_restore: bool,
     /// The member supports the protocol by which standbys depose a silent primary. Patroni ignores the field.
@@ -296,6 +298,7 @@ impl MemberData {
         data.may_have_diverged = map.shift_remove("diverged") == Some(Value::Bool(true));
         data.is_replaying_local_wal =
             map.shift_remove("replaying_local_wal") == Some(Value::Bool(true));
+        data.has_replay_lag = map.shift_remove("slow_replay") == Some(Value::Bool(true));
         data.is_restore = map.shift_remove("restore") == Some(Value::Bool(true));
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
         data.has_asynchronous_writers =
@@ -396,6 +399,10 @@ impl MemberData {
         put(
             "replaying_local_wal",
             self.is_replaying_local_wal.then_some(Value::Bool(true)),
+        );
+        put(
+            "slow_replay",
+            self.has_replay_lag.then_some(Value::Bool(true)),
         );
         put("restore", self.is_restore.then_some(Value::Bool(true)));
         put("seal", self.seals.then(|| json!(1)));

@@ -151,6 +151,12 @@ pub struct WalStatus {
     pub is_replaying_local_wal: bool,
     /// Recovery: replay is paused.
     pub replay_paused: bool,
+    /// Recovery: replay waits for a query.
+    pub replay_awaits_query: bool,
+    /// Recovery: replay waits for more WAL. Anything between `replay_lsn` and `receive_lsn` is an incomplete record.
+    pub replay_awaits_wal: bool,
+    /// Recovery: `recovery_min_apply_delay`, if it is set.
+    pub apply_delay: Option<String>,
     /// Recovery: commit time of the last replayed transaction.
     pub replayed_timestamp: Option<Timestamp>,
     /// `replayed_timestamp` as PostgreSQL printed it.

@@ -349,9 +349,6 @@ fn status_query(major: u32, slots: bool) -> String {
     let own_synchronous_commit = "SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting, pg_database d, pg_roles r \
          WHERE setting LIKE 'synchronous_commit=%' AND datname = current_database() AND rolname = session_user \
          AND (setdatabase, setrole) IN ((0, r.oid), (d.oid, 0), (d.oid, r.oid))";
-    // The startup process requests a stream, or waits for WAL, only after it has replayed all of pg_wal.
-    let waits_for_wal = "SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' \
-         AND wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream', 'RecoveryWalAll')";
     format!(
         "SELECT json_build_object(\
          'server_version', current_setting('server_version_num')::int, \
@@ -363,8 +360,11 @@ fn status_query(major: u32, slots: bool) -> String {
          'flush', CASE WHEN r.recovery THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
          'replay', pg_last_wal_replay_lsn()::text, \
          'receive', pg_last_wal_receive_lsn()::text, \
-         'replaying_local_wal', CASE WHEN r.recovery AND pg_last_wal_receive_lsn() IS NULL THEN NOT EXISTS ({waits_for_wal}) END, \
+         'recovery', r.recovery, \
          'paused', CASE WHEN r.recovery THEN pg_is_wal_replay_paused() ELSE false END, \
+         'startup', CASE WHEN r.recovery THEN (SELECT ARRAY[wait_event_type, wait_event] FROM pg_stat_get_activity(NULL) \
+             WHERE backend_type = 'startup' LIMIT 1) END, \
+         'apply_delay', CASE WHEN r.recovery THEN nullif(current_setting('recovery_min_apply_delay'), '0') END, \
          'replayed_text', pg_last_xact_replay_timestamp()::text, \
          'replayed', (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000)::bigint, \
          'receiver', (SELECT row_to_json(w) FROM (SELECT status, received_tli, \
@@ -394,6 +394,11 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
     let written = receiver
         .and_then(|receiver| lsn(&receiver["written"]))
         .unwrap_or_default();
+    let [class, event] = [0, 1].map(|it| json["startup"][it].as_str().unwrap_or_default());
+    let replay_awaits_wal = matches!(
+        event,
+        "RecoveryRetrieveRetryInterval" | "RecoveryWalStream" | "RecoveryWalAll"
+    );
     WalStatus {
         server_version: json["server_version"].as_u64().unwrap_or_default() as u32,
         postmaster_start_time: time(&json["start"]),
@@ -402,7 +407,15 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
         flush_lsn: lsn(&json["flush"]).unwrap_or_default(),
         replay_lsn,
         receive_lsn: lsn(&json["receive"]).unwrap_or_default().max(written),
-        is_replaying_local_wal: json["replaying_local_wal"] == true,
+        // The startup process requests a stream, or waits for WAL, only after it has replayed all of pg_wal.
+        is_replaying_local_wal: json["recovery"] == true
+            && json["receive"].is_null()
+            && !replay_awaits_wal,
+        replay_awaits_wal,
+        replay_awaits_query: matches!(class, "Lock" | "BufferPin")
+            || event == "BufferCleanup"
+            || event.starts_with("RecoveryConflict"),
+        apply_delay: optional(&json["apply_delay"]),
         replay_paused: json["paused"].as_bool().unwrap_or_default(),
         replayed_timestamp: time(&json["replayed"]),
         replayed_timestamp_text: json["replayed_text"].as_str().map(str::to_owned),

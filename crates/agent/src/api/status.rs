@@ -189,6 +189,7 @@ impl<'a> Status<'a> {
             "replayed_timestamp": replayed_time(wal),
             "paused": wal.replay_paused,
         });
+        primacy_ha::Replay::of(wal, self.published.replay.current.rates).add_to(&mut positions);
         // Candidates of every release count no vote of a member with this field.
         if wal.is_replaying_local_wal || self.published.has_lost_wal {
             positions["replaying_local_wal"] = true.into();

@@ -204,6 +204,23 @@ pub(super) fn lacks_wal(status: &StatusSnapshot) -> bool {
         && status.observation.wal.as_ref().is_some_and(is_idle)
 }
 
+/// Returns the replay that keeps a standby from connecting to its upstream.
+pub(super) fn unfinished_replay(status: &StatusSnapshot) -> Option<String> {
+    let wal = status
+        .observation
+        .wal
+        .as_ref()
+        .filter(|it| !it.replay_awaits_wal)?;
+    let cause = match &wal.apply_delay {
+        Some(delay) => format!("its WAL, which recovery_min_apply_delay = {delay} delays"),
+        None if status.replay.is_lagging => status.replay.current.to_string(),
+        None => return None,
+    };
+    Some(format!(
+        "PostgreSQL connects only after it has replayed {cause}"
+    ))
+}
+
 /// Predicts the leader race from the member keys, without a request. Returns `None` unless this member is a running leader.
 pub(super) fn forecast(status: &StatusSnapshot) -> Option<Forecast> {
     let (cluster, reports) = reports(status)?;
@@ -245,6 +262,7 @@ fn reports(status: &StatusSnapshot) -> Option<(&Cluster, Peers)> {
             in_recovery: data.role != Some(Role::Primary),
             position,
             timeline: data.timeline,
+            replay: Default::default(),
             wal_writer: None,
             site: data.site.clone(),
             tags: data.tags.clone(),

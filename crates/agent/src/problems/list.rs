@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 14] = [
+const TRANSIENT: [ProblemKind; 15] = [
     ProblemKind::RouterLost,
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
@@ -20,6 +20,7 @@ const TRANSIENT: [ProblemKind; 14] = [
     ProblemKind::NotOpen,
     ProblemKind::Diverged,
     ProblemKind::ReplayDelayed,
+    ProblemKind::ReplayLag,
     ProblemKind::SlotRetainsWal,
     ProblemKind::SlotIncomplete,
     ProblemKind::SlotUnknown,

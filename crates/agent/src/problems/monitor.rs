@@ -445,6 +445,7 @@ impl Monitor {
                 .flatten(),
             false => None,
         };
+        let reason = reason.or_else(|| cluster::unfinished_replay(status));
         let reason = reason
             .as_deref()
             .unwrap_or("it is not connected. PostgreSQL's log contains the reason");
@@ -523,6 +524,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         failures.was_stopped_externally(),
         status.job.is_some(),
         status.may_have_diverged,
+        status.replay.is_lagging,
         status.watchdog_failed,
         overload::is_overloaded(),
         server.probes.is_answered(),

@@ -450,6 +450,9 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
                 ProblemKind::ReplayDelayed,
                 format!("replay on {name} is {lag} behind: it {obstacle}"),
             );
+        } else if status.replay.is_lagging && status.replay.current.is_busy() {
+            let replay = status.replay.current;
+            self.report(ProblemKind::ReplayLag, format!("{name} must replay {replay} before it could accept writes. Check its disk and its CPU"));
         }
     }
 

@@ -241,6 +241,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         conn_url: None,
         may_have_diverged: observation.diverged,
         has_lost_wal: false,
+        replay: Default::default(),
         data_problem: None,
         advice: None,
         wal_writer: None,

@@ -10,6 +10,7 @@ use super::{Machine, StoreKey};
 use crate::decision::Job;
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
+use crate::replay::{Replay, ReplayMeter};
 use crate::replication::confirmation;
 use crate::slots::machine as slots;
 use crate::time::Moment;
@@ -123,6 +124,12 @@ impl Machine {
         } else {
             None
         };
+        match &observation.wal {
+            Some(wal) => memory
+                .replay
+                .observe(Replay::of(wal, None), wal.position(), now),
+            None => memory.replay = ReplayMeter::default(),
+        }
         let paused = observation
             .wal
             .as_ref()
@@ -260,6 +267,7 @@ impl Machine {
                             || known.data.role != data.role
                             || known.data.timeline != data.timeline
                             || known.data.replication_state != data.replication_state
+                            || known.data.has_replay_lag != data.has_replay_lag
                             || known.data.upgrade != data.upgrade
                             || known.data.checkpoint_pending != data.checkpoint_pending;
                         let is_leader = self.view.as_ref().is_some_and(|view| view.is_led_by(name));

@@ -459,6 +459,9 @@ impl Machine {
         {
             self.passes.next = self.passes.next.min(at);
         }
+        if let Some(at) = self.memory.replay.next_sample(now) {
+            self.passes.next = self.passes.next.min(at);
+        }
         if let Some(at) = self.next_upgrade_pass(now) {
             self.passes.next = self.passes.next.min(at);
         }

@@ -11,8 +11,8 @@ use crate::decision::LogLevel;
 use crate::eligibility::excess_lag;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
-use crate::sites;
 use crate::situation::Situation;
+use crate::{replay, sites};
 
 pub(super) fn compare_with_peers(
     s: &Situation<'_>,
@@ -140,6 +140,14 @@ pub(super) fn compare_with_peers(
                 Rule::RacePeerPriority,
                 LogLevel::Info,
                 format!("{name} has equally tolerable WAL position and priority {priority}, while this node has priority {own}"),
+            );
+            return Ok(false);
+        }
+        if is_tie && is_here == is_there && own == priority && replay::yields_to(s, peer) {
+            let replay = s.memory.replay.current;
+            why.record(
+                Rule::RacePeerReplay,
+                format!("{name} has the same WAL position, and I must first replay {replay}"),
             );
             return Ok(false);
         }

@@ -7,6 +7,7 @@ use primacy_config::scalar::truthy;
 use primacy_model::{Lsn, MemberName, Role, Tags, Timeline, Version};
 use serde_json::Value;
 
+use crate::replay::Replay;
 use crate::time::Moment;
 
 /// Time between races while no member leads. Any member that joins or leaves can change the result.
@@ -24,6 +25,7 @@ pub struct PeerReport {
     pub position: Lsn,
     /// The server may have confirmed WAL beyond `position`, because it has restarted and still replays, or has lost WAL.
     pub is_replaying_local_wal: bool,
+    pub replay: Replay,
     pub timeline: Option<Timeline>,
     /// The primary that wrote the end of this standby's WAL, if its agent knows it.
     pub wal_writer: Option<MemberName>,
@@ -40,7 +42,7 @@ impl PeerReport {
     pub fn from_json(document: &Value) -> Option<Self> {
         let wal = ["wal", "xlog"]
             .iter()
-            .find_map(|key| document.get(key)?.as_object())?;
+            .find_map(|key| document.get(key).filter(|it| it.is_object()))?;
         let location = |key: &str| Lsn(wal.get(key).and_then(Value::as_u64).unwrap_or(0));
         let role = document["role"].as_str().and_then(Role::parse);
         let in_recovery = location("location") == Lsn::ZERO && role != Some(Role::Primary);
@@ -51,6 +53,7 @@ impl PeerReport {
                 false => location("location"),
             },
             is_replaying_local_wal: wal.get("replaying_local_wal").is_some_and(truthy),
+            replay: Replay::from_json(wal),
             timeline: document["timeline"].as_u64().and_then(Timeline::known),
             wal_writer: wal
                 .get("written_by")

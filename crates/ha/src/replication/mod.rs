@@ -29,8 +29,8 @@ use crate::leader::demotion::demote;
 use crate::race::votes::promoted_from;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
-use crate::sites;
 use crate::situation::Situation;
+use crate::{replay, sites};
 
 /// Time between checks whether an added standby has confirmed.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
@@ -590,10 +590,18 @@ fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
     candidates.retain(|(member, ..)| is_in(member, state));
     let eligible: BTreeSet<&str> = candidates.iter().map(|(m, ..)| m.name.as_str()).collect();
     candidates.retain(|(member, ..)| !cascades_from(member, cluster, &eligible));
+    let lagging: BTreeSet<&MemberName> = candidates
+        .iter()
+        .filter(|(member, sender, _)| {
+            replay::should_be_replaced(member, sender, &candidates, cluster)
+        })
+        .map(|(member, ..)| &member.name)
+        .collect();
     candidates.sort_by(|(a, sender_a, lsn_a), (b, sender_b, lsn_b)| {
         let key = |member: &Member, sender: &WalSender, lsn: Lsn| {
             (
                 member.data.tags.sync_priority(),
+                !lagging.contains(&member.name),
                 preference(&sender.sync_state),
                 lsn,
             )
@@ -619,10 +627,17 @@ fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
     let quorum = s.global.synchronous_mode == SynchronousMode::Quorum;
     let mut members = candidates.into_iter().map(|(member, ..)| member).collect();
     sites::arrange(s, &mut members, count);
+    let is_incomplete = (members.iter().take(count)).any(|it| !cluster.sync.has_standby(&it.name));
     members
         .into_iter()
         .enumerate()
-        .filter(|(index, member)| *index < count || (quorum && !member.data.tags.nofailover()))
+        .filter(|(index, member)| {
+            // A lagging standby stays until its successor is in `/sync`, so that the cluster always has a candidate.
+            let stays = is_incomplete
+                && lagging.contains(&member.name)
+                && cluster.sync.has_standby(&member.name);
+            *index < count || stays || (quorum && !member.data.tags.nofailover())
+        })
         .map(|(_, member)| member.name.clone())
         .collect()
 }
@@ -682,6 +697,9 @@ fn removal_reason(s: &Situation<'_>, cluster: &Cluster, name: &MemberName) -> St
         (_, None) => format!("{name} does not stream from this server"),
         (Some(State::Running), Some(sender)) if sender.state != "streaming" => {
             format!("{name} does not stream: {}", sender.state)
+        }
+        (Some(State::Running), Some(_)) if member.data.has_replay_lag => {
+            format!("{name} has replay lag")
         }
         (Some(State::Running), Some(_)) if is_in_other_site => {
             format!("synchronous_cross_site prefers another site than that of {name}")

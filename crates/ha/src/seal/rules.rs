@@ -12,13 +12,16 @@ use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::{eligibility, failsafe, switchover};
+use crate::{eligibility, failsafe, replay, switchover};
 
 /// Maximum time of a seal while the member can write `/sync`. A takeover needs a tenth of it.
 pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time between two requests for the seals of the other members.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two observations of a replay that delays a takeover. It suffices to measure the rate.
+const REPLAY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The end of the refusal of a member that has contact with the leader. Candidates read it, so it must not change.
 pub(super) const HAS_CONTACT: &str = "responds to this member";
@@ -49,6 +52,16 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         if let Some(reason) = disqualification(s) {
             why.record(Rule::SealIneligible, reason);
             return None;
+        }
+        if let Some(reason) = replay::delays_takeover(s) {
+            why.record(
+                Rule::SealReplay,
+                format!("{leader} has been silent for {silent_for:.1} s, but {reason}"),
+            );
+            why.summary(format!(
+                "{leader} does not respond, and this member still replays its WAL"
+            ));
+            return Some(Step::WaitUntil(s.now + REPLAY_INTERVAL));
         }
         let others = other_members(s, cluster, leader);
         let none = BTreeMap::new();
@@ -242,6 +255,11 @@ fn while_sealed(
         why.record(Rule::SealIneligible, reason);
         return wait;
     }
+    // WAL that was copied for the takeover does not delay it, because the seals would end first.
+    if let Some(reason) = replay::delays_takeover(s).filter(|_| !seal.has_copied) {
+        why.record(Rule::SealReplay, reason);
+        return Some(Step::WaitUntil(s.now + REPLAY_INTERVAL));
+    }
     takeover::decide(s, cluster, seal, why)
 }
 
@@ -289,7 +307,7 @@ pub(crate) fn report(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Optio
         timeline,
         flushed: wal.position(),
         followed: followed.map(|followed| followed.name.clone()),
-        is_eligible: disqualification(s).is_none(),
+        is_eligible: disqualification(s).is_none() && replay::delays_takeover(s).is_none(),
     })
 }
 

@@ -115,6 +115,26 @@ fn seal_closed_while_a_known_writer_waits_for_no_standby() {
 }
 
 #[test]
+fn seal_replay_must_be_nearly_complete() {
+    let behind = |megabytes| {
+        move |w: &mut World| w.memory.replay.current = crate::tests::world::slow_replay(megabytes)
+    };
+    for world in [silent("pg2", 1000), sealed("pg2", 10)] {
+        let step = world.with(behind(5)).because(Rule::SealReplay);
+        assert!(matches!(step, Step::WaitUntil(_)));
+    }
+    assert!(matches!(
+        silent("pg2", 1000).with(behind(0)).step(),
+        Step::AskPulses(_)
+    ));
+    // Another candidate needs the seal.
+    let asked = silent("pg2", 1000)
+        .with(behind(5))
+        .with(|w| w.memory.seal.requested = super::rules::request(&w.cluster));
+    assert_eq!(asked.step(), Step::Local(LocalStep::Seal(SYNC)));
+}
+
+#[test]
 fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
     let contradicted = silent("pg2", 1000).with(confirmed_by("pg3", 100));
     assert!(matches!(

@@ -159,6 +159,7 @@ impl World {
             in_recovery: position.is_some(),
             position: Lsn(position.unwrap_or(0)),
             timeline: Some(Timeline(1)),
+            replay: Default::default(),
             wal_writer: None,
             site: None,
             tags: Tags::default(),
@@ -393,6 +394,18 @@ pub(crate) fn replica_wal() -> WalStatus {
             ..WalReceiver::default()
         }),
         ..primary_wal()
+    }
+}
+
+/// Returns a backlog of so many megabytes, which shrinks by one per second.
+pub(crate) fn slow_replay(megabytes: u64) -> crate::Replay {
+    crate::Replay {
+        backlog: megabytes << 20,
+        is_held: false,
+        rates: Some(crate::ReplayRates {
+            replayed: 1 << 20,
+            received: 0,
+        }),
     }
 }
 

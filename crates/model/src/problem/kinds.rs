@@ -167,6 +167,8 @@ kinds! {
         => "Correct `standby_cluster.host`. If the upstream was replaced on purpose, create this cluster again from it.";
     ReplayDelayed "replica.replay-delayed" Warning: "Replay waits for a query, or is paused. A promotion takes longer."
         => "End the query, or lower `max_standby_streaming_delay`. Resume paused replay.";
+    ReplayLag "replica.replay-lag" Warning: "A standby needs several seconds to replay the WAL that it has received. Until then, it could accept no writes as the primary, and confirm no commits of a new one."
+        => "Check its disk and its CPU, or slow down bulk writes. `primacy check` shows the effect on a failover.";
     CopyFailed "replica.copy-failed" Warning: "A new copy of the data failed, or its checks did. It is reported until a copy succeeds, or until a reload."
         => "Correct what the text names. An empty member tries again; otherwise, repeat `primacy reinit`.";
     CopyStalled "replica.copy-stalled" Warning: "A copy or a rewind gets no data from its source. The agent begins again if the source is replaced, or after ten minutes at the latest."

@@ -280,6 +280,11 @@ impl World {
             position: wal.position(),
             is_replaying_local_wal: wal.is_replaying_local_wal
                 || self.machine(peer).is_some_and(Machine::has_lost_wal),
+            replay: primacy_ha::Replay::of(
+                &wal,
+                self.machine(peer)
+                    .and_then(|it| it.memory().replay.current.rates),
+            ),
             timeline: wal.timeline_in_use(),
             wal_writer: self
                 .machine(peer)

@@ -234,6 +234,7 @@ fn a_candidate_must_be_able_to_take_over() {
         in_recovery: true,
         position: Lsn(1),
         timeline: None,
+        replay: Default::default(),
         wal_writer: None,
         tags: Tags::from_json(&tags),
         watchdog_failed,

@@ -1,0 +1,182 @@
+//! Estimates how long a standby needs to replay the WAL that it has received. PostgreSQL accepts no writes before that.
+//!
+//! An estimate only delays a step, or chooses among members that the other rules permit. A wrong one costs time, and never a commit.
+
+mod meter;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::time::Duration;
+
+use primacy_model::{Cluster, Lsn, Member, WalSender, WalStatus, readable_size};
+use serde_json::{Value, json};
+
+use crate::race::state::PeerReport;
+use crate::situation::Situation;
+
+pub use meter::ReplayMeter;
+
+/// Bytes per second of a replay that was not measured.
+const ASSUMED_RATE: u64 = 128 << 20;
+/// Maximum part of a WAL record for whose rest replay plausibly waits. With more, the startup process is frozen in that wait.
+const MAX_PARTIAL_RECORD: u64 = 32 << 20;
+/// Maximum time for which a candidate leaves a free lock to one without replay lag, which may have lost the store.
+const YIELD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum bytes by which a new synchronous standby may trail the one that it replaces. Commits wait until it has them.
+const MAX_FLUSH_LAG: u64 = 1 << 20;
+
+/// The WAL that a standby has yet to replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Replay {
+    /// Bytes that are received, and not replayed.
+    pub backlog: u64,
+    /// Replay waits for something that a promotion ends: a delay, a pause, a query, or the rest of a record.
+    pub is_held: bool,
+    pub rates: Option<ReplayRates>,
+}
+
+/// Bytes per second, in the last seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplayRates {
+    pub replayed: u64,
+    pub received: u64,
+}
+
+impl Replay {
+    /// The smallest backlog that is measured. A healthy standby of a busy primary usually has less.
+    pub const MIN_BACKLOG: u64 = 256 << 10;
+    /// Maximum time of a replay for which nothing waits. The other steps of a promotion take as long.
+    pub const SHORT: Duration = Duration::from_millis(500);
+
+    pub fn of(wal: &WalStatus, rates: Option<ReplayRates>) -> Self {
+        if wal.is_primary() {
+            return Replay::default();
+        }
+        let backlog = wal.replay_lsn.behind(wal.receive_lsn);
+        let is_held = wal.replay_paused
+            || wal.apply_delay.is_some()
+            || wal.replay_awaits_query
+            || wal.replay_awaits_wal && backlog <= MAX_PARTIAL_RECORD;
+        Replay {
+            backlog,
+            is_held,
+            rates,
+        }
+    }
+
+    /// Reads the object `xlog` of `GET /patroni`. Patroni and earlier releases report only the positions and a pause.
+    pub fn from_json(xlog: &Value) -> Self {
+        let pair = |one: &str, other: &str| xlog[one].as_u64().zip(xlog[other].as_u64());
+        Replay {
+            backlog: pair("received_location", "replayed_location")
+                .map_or(0, |(end, at)| end.saturating_sub(at)),
+            is_held: xlog["paused"] == true || xlog["replay_held"] == true,
+            rates: pair("replay_rate", "receive_rate")
+                .map(|(replayed, received)| ReplayRates { replayed, received }),
+        }
+    }
+
+    /// Adds the fields that Patroni lacks to the object `xlog`, if there is a backlog.
+    pub fn add_to(&self, xlog: &mut Value) {
+        match self.rates {
+            _ if self.backlog < Self::MIN_BACKLOG => {}
+            _ if self.is_held => xlog["replay_held"] = json!(true),
+            Some(rates) => {
+                xlog["replay_rate"] = json!(rates.replayed);
+                xlog["receive_rate"] = json!(rates.received);
+            }
+            None => {}
+        }
+    }
+
+    /// Returns whether replay is working off a backlog, so that its rate can be measured.
+    pub fn is_busy(&self) -> bool {
+        self.backlog >= Self::MIN_BACKLOG && !self.is_held
+    }
+
+    /// Returns the time that replay adds to a promotion, or zero if it is [short](Self::SHORT).
+    pub fn time(&self) -> Duration {
+        let rates = self.rates.filter(|_| self.is_busy());
+        let time = self.time_at(rates.map_or(ASSUMED_RATE, |it| it.replayed));
+        if time > Self::SHORT {
+            time
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Returns the time until the backlog is gone while the primary writes, or `None` if it does not shrink.
+    pub fn catch_up_time(&self) -> Option<Duration> {
+        let rates = self.rates.filter(|_| self.is_busy())?;
+        let gain = rates.replayed.saturating_sub(rates.received);
+        // A smaller difference is noise.
+        (gain > (rates.replayed / 10).max(Self::MIN_BACKLOG / 4)).then(|| self.time_at(gain))
+    }
+
+    /// Returns whether waiting may shorten a promotion.
+    pub(crate) fn is_worth_awaiting(&self) -> bool {
+        self.is_busy() && (self.rates.is_none() || !self.time().is_zero())
+    }
+
+    /// A replay that stands still counts with one page per second.
+    fn time_at(&self, rate: u64) -> Duration {
+        Duration::from_millis(self.backlog.saturating_mul(1000) / rate.max(8192))
+    }
+}
+
+impl fmt::Display for Replay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of WAL", readable_size(self.backlog))?;
+        match self.rates.filter(|_| self.is_busy()).map(|it| it.replayed) {
+            Some(0) => write!(f, " (no progress now)"),
+            Some(rate) => write!(
+                f,
+                " (about {:.0} s at {}/s)",
+                self.time().as_secs_f64(),
+                readable_size(rate)
+            ),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns why this standby does not replace a silent leader yet. Replay continues meanwhile, so the wait costs nothing if the leader is
+/// lost. If the leader returns, it saves the rest of the outage.
+pub(crate) fn delays_takeover(s: &Situation<'_>) -> Option<String> {
+    let replay = s.memory.replay.current;
+    replay
+        .is_worth_awaiting()
+        .then(|| format!("this member must first replay {replay}"))
+}
+
+/// Returns whether this candidate leaves the free lock to one that is its equal in all other respects.
+pub(crate) fn yields_to(s: &Situation<'_>, peer: &PeerReport) -> bool {
+    let (mine, since) = (s.memory.replay.current, s.memory.race.unlocked_since);
+    let limit = YIELD_TIMEOUT + s.global.primary_race_backoff;
+    !mine.time().is_zero()
+        && peer.replay.time().is_zero()
+        && peer.replay.backlog < mine.backlog / 2
+        && since.is_none_or(|since| s.now.since(since) < limit)
+}
+
+/// Returns whether the replay of a synchronous standby lags, and one of the `candidates` should take its place.
+pub(crate) fn should_be_replaced(
+    member: &Member,
+    sender: &WalSender,
+    candidates: &[(&Member, &WalSender, Lsn)],
+    cluster: &Cluster,
+) -> bool {
+    let is_better = |(other, theirs, _): &(&Member, &WalSender, Lsn)| {
+        let flushed = theirs.flush_lsn.zip(sender.flush_lsn);
+        !other.data.has_replay_lag
+            && theirs.replay_lsn > sender.replay_lsn
+            && flushed.is_some_and(|(theirs, own)| theirs.behind(own) <= MAX_FLUSH_LAG)
+    };
+    // The candidate of a switchover must stay in `/sync`.
+    let chosen = cluster
+        .failover
+        .as_ref()
+        .and_then(|it| it.candidate.as_ref());
+    member.data.has_replay_lag && chosen != Some(&member.name) && candidates.iter().any(is_better)
+}
