@@ -21,6 +21,10 @@ const PREFERENCE_DELAY: Duration = Duration::from_millis(600);
 /// Maximum time from the seal to wait for a member that can follow. A busy host needs a third of it to end its stream.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// Maximum time to wait for a follower in strict mode, after `primary_silence_timeout`. No commit succeeds without one, and a rewind takes
+/// longer.
+const STRICT_FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The responses of the other members to the request for a seal.
 type Seals = BTreeMap<MemberName, Result<SealReport, String>>;
 
@@ -98,13 +102,17 @@ pub(super) fn decide(
         why.record(Rule::SealCount, reason);
         return ask_again(SEAL_TIMEOUT);
     }
-    if age < FOLLOWER_TIMEOUT
+    if (age < FOLLOWER_TIMEOUT || needs_follower(s))
         && let Some(name) = awaited_follower(cluster, seals, &mine)
     {
         let reason =
             format!("{name} may still get WAL from {leader}, and no other member could follow");
         why.record(Rule::SealFollower, reason);
-        return ask_again(FOLLOWER_TIMEOUT);
+        return ask_again(if needs_follower(s) {
+            SEAL_TIMEOUT
+        } else {
+            FOLLOWER_TIMEOUT
+        });
     }
     why.record(
         Rule::SealTakeover,
@@ -112,6 +120,13 @@ pub(super) fn decide(
     );
     why.summary(format!("taking over from {leader}, which does not respond"));
     take_over(s, cluster, leader)
+}
+
+/// Returns whether strict mode justifies a longer wait for a follower, if necessary in a second seal.
+fn needs_follower(s: &Situation<'_>) -> bool {
+    let limit = s.global.primary_silence_timeout + STRICT_FOLLOWER_TIMEOUT;
+    let silence = s.memory.seal.silence.as_ref();
+    s.global.synchronous_mode_strict && silence.is_some_and(|it| s.now.since(it.since) < limit)
 }
 
 fn reports(seals: &Seals) -> impl Iterator<Item = (&MemberName, &SealReport)> {

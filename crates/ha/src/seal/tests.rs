@@ -135,6 +135,21 @@ fn seal_replay_must_be_nearly_complete() {
 }
 
 #[test]
+fn seal_follower_gets_more_time_in_strict_mode() {
+    for (is_strict, silence, waits) in [(false, 3, false), (true, 3, true), (true, 60, false)] {
+        let world = sealed("pg2", 2000)
+            .with(answered("pg3", Err("timeout")))
+            .with(|w| {
+                w.global.synchronous_mode_strict = is_strict;
+                w.cluster.members[2].data.replication_state =
+                    Some(primacy_model::ReplicationState::Streaming);
+                w.memory.seal.silence.as_mut().unwrap().since = NOW - Duration::from_secs(silence);
+            });
+        assert_eq!(matches!(world.step(), Step::WaitUntil(_)), waits);
+    }
+}
+
+#[test]
 fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
     let contradicted = silent("pg2", 1000).with(confirmed_by("pg3", 100));
     assert!(matches!(
