@@ -50,6 +50,7 @@ impl Forecast {
                 leader: leader.cloned(),
                 candidate: Some(candidate.clone()),
                 site: None,
+                max_downtime: None,
                 scheduled_at: None,
                 version: Version(0),
             }),

@@ -86,6 +86,9 @@ pub(crate) fn data(
             && !(local.use_pg_rewind || local.remove_on_divergence),
         false_alarm: memory.seal.false_alarm,
         bridges: true,
+        awaits_candidates: memory.role == Role::Primary,
+        switchover_wait: (memory.catch_up.as_ref().filter(|_| job.is_none()))
+            .and_then(|it| it.wait().cloned()),
         restore_format: Some(RESTORE_FORMAT),
         upgrade_format: Some(UPGRADE_FORMAT),
         ..MemberData::default()

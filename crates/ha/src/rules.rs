@@ -360,6 +360,12 @@ rules! {
         reason: "The server could not shut down cleanly.",
         remedy: "To replace the leader at once, run `primacy failover --candidate MEMBER`.",
     }
+    SwitchoverCatchUp = "switchover.catch-up" {
+        condition: "The primary stops for a switchover when the candidate confirms WAL, has no failsafe promise, and has replayed its WAL \
+                    or comes no closer. It gives up if the candidate confirms nothing, or would exceed `--max-downtime`.",
+        reason: "After the stop, clients would wait for the same things.",
+        remedy: "`primacy flush CLUSTER switchover` cancels the request. `primacy failover --candidate MEMBER` does not wait.",
+    }
     SwitchoverChosen = "switchover.chosen" {
         condition: "The candidate that an operator chose takes the free leader lock.",
         reason: "The operator's choice comes before the race. In quorum mode, the candidate of a switchover still needs the votes.",

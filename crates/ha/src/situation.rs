@@ -23,6 +23,7 @@ use crate::rules::Rule;
 use crate::seal::{SealAnswers, SealProgress};
 use crate::server::state::{JobInFlight, StartProgress};
 use crate::slots::state::SlotsProgress;
+use crate::switchover::catch_up::CatchUp;
 use crate::time::Moment;
 use crate::upgrade::state::UpgradeProgress;
 use crate::watchdog::state::WatchdogProgress;
@@ -115,6 +116,8 @@ pub struct Memory {
     pub bootstrapping: Option<BootstrapPhase>,
     /// The demotion in progress.
     pub demotion: Option<Demotion>,
+    /// The wait for the candidates of a switchover.
+    pub catch_up: Option<CatchUp>,
     pub fence: FenceState,
     pub watchdog: WatchdogProgress,
     /// Set when the agent is shutting down.
@@ -163,6 +166,7 @@ impl Default for Memory {
             joined: false,
             bootstrapping: None,
             demotion: None,
+            catch_up: None,
             fence: FenceState::default(),
             watchdog: WatchdogProgress::default(),
             shutdown: None,

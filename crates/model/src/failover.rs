@@ -1,8 +1,12 @@
+use std::fmt;
+use std::time::Duration;
+
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::{MemberName, Version};
+use crate::{Cluster, MemberName, Version, readable_size};
 
 /// The `/failover` key: an operator's request to change the leader. It is a switchover if it names a leader, else a manual failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,8 +19,46 @@ pub struct FailoverRequest {
     pub site: Option<String>,
     /// `None` means immediately.
     pub scheduled_at: Option<ScheduledAt>,
+    /// The leader gives up if it expects writes to stop for longer. Patroni ignores the field.
+    pub max_downtime: Option<Duration>,
     /// The version to compare with when clearing it.
     pub version: Version,
+}
+
+/// Why the leader has not stopped PostgreSQL for a switchover yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "cause", rename_all = "kebab-case")]
+pub enum SwitchoverWait {
+    Replay { member: MemberName, bytes: u64 },
+    Promise { member: MemberName },
+    Confirmation { member: MemberName },
+    Candidate,
+}
+
+impl fmt::Display for SwitchoverWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Replay { member, bytes } => {
+                write!(f, "{member} has {} of WAL to replay", readable_size(*bytes))
+            }
+            Self::Promise { member } => write!(f, "the failsafe promise of {member} has not ended"),
+            Self::Confirmation { member } => write!(f, "{member} has not confirmed the last WAL"),
+            Self::Candidate => write!(f, "no member can take over now"),
+        }
+    }
+}
+
+impl Cluster {
+    pub fn switchover_wait(&self) -> Option<&SwitchoverWait> {
+        self.failover.as_ref()?;
+        self.leader_member()?.data.switchover_wait.as_ref()
+    }
+
+    /// Returns the switchover that has not begun: it is scheduled, or waits for its candidate.
+    pub fn cancellable_switchover(&self) -> Option<&FailoverRequest> {
+        let request = self.failover.as_ref();
+        request.filter(|it| it.scheduled_at.is_some() || self.switchover_wait().is_some())
+    }
 }
 
 /// The time of a scheduled request in the store.
@@ -66,6 +108,7 @@ impl FailoverRequest {
     /// Reads the key: JSON, or the legacy `leader:member` and `leader`. `None` when nothing is requested.
     pub fn parse(text: &str, version: Version) -> Option<Self> {
         let name = |name: &str| (!name.is_empty()).then(|| MemberName::from(name));
+        let mut max_downtime = None;
         let (leader, candidate, site, scheduled_at) = match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(map)) => {
                 let field = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -74,6 +117,8 @@ impl FailoverRequest {
                     Some(Value::String(text)) => Some(ScheduledAt::parse(text, &TimeZone::UTC)),
                     Some(other) => Some(ScheduledAt::Unusable(other.to_string())),
                 };
+                let seconds = field("max_downtime").parse().ok();
+                max_downtime = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
                 let site = Some(field("site").to_owned()).filter(|site| !site.is_empty());
                 (
                     name(field("leader")),
@@ -94,6 +139,7 @@ impl FailoverRequest {
             site: site.filter(|_| candidate.is_none()),
             candidate,
             scheduled_at,
+            max_downtime,
             version,
         })
     }
@@ -116,6 +162,18 @@ impl FailoverRequest {
                 map.insert(key.into(), json!(value));
             }
         }
+        Value::Object(map).to_string()
+    }
+
+    /// Adds a limit to the result of [`Self::to_json`]. It is a text, as every annotation on Kubernetes.
+    pub fn with_max_downtime(json: String, limit: Option<Duration>) -> String {
+        let (Some(limit), Ok(Value::Object(mut map))) = (limit, serde_json::from_str(&json)) else {
+            return json;
+        };
+        map.insert(
+            "max_downtime".into(),
+            json!(limit.as_secs_f64().to_string()),
+        );
         Value::Object(map).to_string()
     }
 

@@ -41,7 +41,7 @@ pub use commands::{Callbacks, CustomBootstrap, NO_ARCHIVE, ReplicaMethod, ToolOp
 pub use document::{cluster_document, json_line};
 pub use errors::chain;
 pub use evidence::Evidence;
-pub use failover::{FailoverRequest, ScheduledAt};
+pub use failover::{FailoverRequest, ScheduledAt, SwitchoverWait};
 pub use group::CitusGroup;
 pub use history::{History, HistoryEntry};
 pub use journal::{JournalEvent, JournalKind, JournalPeer, JournalReason, JournalRecord};

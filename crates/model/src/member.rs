@@ -97,6 +97,10 @@ pub struct MemberData {
     pub false_alarm: Option<FalseAlarm>,
     /// The member gives failsafe promises although `failsafe_mode` is not set. Patroni ignores the field.
     pub bridges: bool,
+    /// The primary lets the candidate of a switchover catch up, and obeys `max_downtime`. Patroni ignores the field.
+    pub awaits_candidates: bool,
+    /// Only the leader has one. Patroni ignores the field.
+    pub switchover_wait: Option<crate::SwitchoverWait>,
     /// `leader_ttl` is set, and the member can lead with it. Patroni ignores the field.
     pub short_lease: bool,
     /// The [`RESTORE_FORMAT`] that the member implements. Patroni ignores the field.
@@ -322,6 +326,8 @@ impl MemberData {
             .and_then(|it| serde_json::from_value(it).ok());
         data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
         let mut field = |key: &str| map.shift_remove(key).unwrap_or_default();
+        data.awaits_candidates = field("catch_up") == 1;
+        data.switchover_wait = serde_json::from_value(field("switchover_wait")).ok();
         data.restore_format = serde_json::from_value(field("restore_format")).ok();
         data.upgrade_format = serde_json::from_value(field("upgrade_format")).ok();
         data.upgrade = serde_json::from_value(field("upgrade")).ok();
@@ -414,6 +420,11 @@ impl MemberData {
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));
+        put("catch_up", self.awaits_candidates.then(|| json!(1)));
+        put(
+            "switchover_wait",
+            self.switchover_wait.as_ref().map(|it| json!(it)),
+        );
         put("short_lease", self.short_lease.then(|| json!(1)));
         put("restore_format", self.restore_format.map(|it| json!(it)));
         put("upgrade_format", self.upgrade_format.map(|it| json!(it)));

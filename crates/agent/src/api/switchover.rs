@@ -58,6 +58,7 @@ pub(crate) struct SwitchoverRequest {
     candidate: Option<String>,
     site: Option<String>,
     scheduled_at: Option<Schedule>,
+    max_downtime: Option<Duration>,
 }
 
 impl SwitchoverRequest {
@@ -110,6 +111,13 @@ impl SwitchoverRequest {
         if leader == candidate {
             return refuse("Switchover target and source are the same");
         }
+        let limit = body.get("max_downtime").filter(|it| !it.is_null());
+        let max_downtime = limit.and_then(|it| Duration::try_from_secs_f64(it.as_f64()?).ok());
+        if limit.is_some()
+            && max_downtime.is_none_or(|it| it < primacy_ha::Forecast::PROMOTION_TIME)
+        {
+            return refuse("max_downtime must be a number of seconds, at least 1");
+        }
         Ok(SwitchoverRequest {
             action,
             leader,
@@ -118,6 +126,7 @@ impl SwitchoverRequest {
                 .map(python_str),
             candidate,
             scheduled_at,
+            max_downtime,
         })
     }
 
@@ -250,6 +259,7 @@ impl Api {
             request.site.as_deref(),
             scheduled_at.as_deref(),
         );
+        let text = FailoverRequest::with_max_downtime(text, request.max_downtime);
         let written = self
             .store
             .write_failover(&text, Expected::Anything, self.store_deadline())
@@ -290,6 +300,9 @@ impl Api {
             match self.read_store(deadline.min(self.store_deadline())).await {
                 Ok(cluster) => {
                     limit = limit.max(usual + primacy_ha::bridge_delay(&cluster));
+                    if cluster.switchover_wait().is_some() {
+                        limit = limit.max(began.elapsed() + usual);
+                    }
                     if let Some(answer) = request.outcome(before, &cluster) {
                         return answer;
                     }
@@ -308,10 +321,7 @@ impl Api {
 
     pub(super) async fn delete_switchover(&self) -> Result<Answer, Answer> {
         let cluster = self.read_cluster().await?;
-        let Some(request) = cluster
-            .failover
-            .filter(|request| request.scheduled_at.is_some())
-        else {
+        let Some(request) = cluster.cancellable_switchover() else {
             return Err(Answer::text(404, "no switchover is scheduled"));
         };
         let expected = Expected::Version(request.version);

@@ -83,11 +83,7 @@ async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failur
     };
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
-    let scheduled = cluster
-        .failover
-        .as_ref()
-        .filter(|request| request.scheduled_at.is_some());
-    let Some(request) = scheduled else {
+    let Some(request) = cluster.cancellable_switchover() else {
         return context.print("No pending scheduled switchover");
     };
     if ask_members(context, &remote, &cluster).await? {

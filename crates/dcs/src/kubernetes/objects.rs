@@ -50,7 +50,10 @@ pub(super) enum Slot {
     Member,
 }
 
-const FAILOVER: Slot = Slot::Fields("failover", &["leader", "member", "site", "scheduled_at"]);
+const FAILOVER: Slot = Slot::Fields(
+    "failover",
+    &["leader", "member", "site", "scheduled_at", "max_downtime"],
+);
 const SYNC: Slot = Slot::Fields(
     "sync",
     &["leader", "sync_standby", "quorum", "promoted_from"],
@@ -431,7 +434,7 @@ mod tests {
             (
                 "failover",
                 r#"{"member":"b"}"#,
-                json!({"leader": null, "member": "b", "site": null, "scheduled_at": null}),
+                json!({"leader": null, "member": "b", "site": null, "scheduled_at": null, "max_downtime": null}),
             ),
         ] {
             let slot = Slot::of(key).unwrap();

@@ -16,6 +16,7 @@ use crate::lease::state::Lease;
 use crate::seal::SealAnswers;
 use crate::situation::{Situation, StoreView};
 use crate::slots::SlotChange;
+use crate::switchover::catch_up::CatchUp;
 use crate::time::Moment;
 use crate::{failsafe as failsafe_rules, slots as slot_rules};
 
@@ -240,6 +241,7 @@ impl Machine {
         self.note_followed_leader();
         self.note_need_for_archive();
         self.note_commit_mode();
+        self.memory.catch_up = CatchUp::next(&self.situation(None, now, wall));
         self.hold_archive(now);
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self
@@ -461,6 +463,9 @@ impl Machine {
         }
         if let Some(at) = self.memory.replay.next_sample(now) {
             self.passes.next = self.passes.next.min(at);
+        }
+        if let Some(catch_up) = &self.memory.catch_up {
+            self.passes.next = self.passes.next.min(catch_up.next_pass(now));
         }
         if let Some(at) = self.next_upgrade_pass(now) {
             self.passes.next = self.passes.next.min(at);

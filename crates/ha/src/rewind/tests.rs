@@ -237,6 +237,7 @@ fn race_replaced_primary_can_be_chosen() {
     let ask = |driver: &mut Driver, leader: Option<&str>, candidate: &str| {
         driver.cluster.failover = Some(FailoverRequest {
             site: None,
+            max_downtime: None,
             leader: leader.map(Into::into),
             candidate: Some(candidate.into()),
             scheduled_at: None,

@@ -161,7 +161,7 @@ fn is_replaced(s: &Situation<'_>, cluster: &Cluster, source: &Source) -> bool {
 }
 
 /// Leaves out the members that cannot take over. If one of them did not respond, the pass would outlast the shutdown.
-fn only_candidates(
+pub(crate) fn only_candidates(
     s: &Situation<'_>,
     cluster: &Cluster,
     NeedsPeerReports(mut members): NeedsPeerReports,

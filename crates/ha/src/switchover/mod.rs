@@ -1,6 +1,7 @@
 //! Rules for a switchover or failover that an operator requests.
 
 pub(crate) mod candidates;
+pub(crate) mod catch_up;
 #[cfg(test)]
 mod tests;
 
@@ -10,11 +11,13 @@ use jiff::Timestamp;
 use primacy_model::{Cluster, FailoverRequest, ScheduledAt};
 
 use self::candidates::possible_for;
+use self::catch_up::Verdict;
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::server::hang;
+use crate::server::in_flight::only_candidates;
 use crate::situation::Situation;
 
 pub(crate) use candidates::{anybody_can_take_over, failover_is_possible, refusal};
@@ -55,7 +58,12 @@ pub(crate) fn leader_side(
     if request.candidate.is_none() && s.global.pause {
         return clear(why, "paused: only a named candidate can take over".into());
     }
-    if !possible_for(s, cluster, Some(request), None, None, why)? {
+    let catch_up = s.memory.catch_up.as_ref();
+    let is_possible = possible_for(s, cluster, Some(request), None, None, why);
+    if !is_possible.map_err(|members| only_candidates(s, cluster, members))? {
+        if catch_up.is_some_and(|it| it.expects_candidate(s.now)) {
+            return Ok(None);
+        }
         return clear(why, "no member can take over now".into());
     }
     if let Some(hang) = hang::failover_limitation(s) {
@@ -67,6 +75,21 @@ pub(crate) fn leader_side(
         }
         why.summary("manual failover: demoting myself");
         return Ok(Some(hang::give_up(s)));
+    }
+    match catch_up.map(|it| &it.verdict) {
+        Some(Verdict::Wait(wait)) => {
+            why.record(
+                Rule::SwitchoverCatchUp,
+                format!("the switchover waits: {wait}"),
+            );
+            return Ok(None);
+        }
+        Some(Verdict::Refuse(text)) => {
+            why.record(Rule::SwitchoverCatchUp, text.clone());
+            return clear(why, "the switchover would stop writes for too long".into());
+        }
+        Some(Verdict::Futile(text)) => why.record(Rule::SwitchoverCatchUp, text.clone()),
+        Some(Verdict::Ready) | None => {}
     }
     why.summary(if request.is_switchover() {
         "switchover: demoting myself"
@@ -99,7 +122,12 @@ fn due(s: &Situation<'_>, request: &FailoverRequest) -> Due {
         return Due::NotYet;
     }
     let stale = Duration::from_secs(s.global.loop_wait.as_secs() * 3 / 2);
-    if late.unsigned_abs() > stale {
+    let has_begun = s
+        .memory
+        .catch_up
+        .as_ref()
+        .is_some_and(|it| it.is_for(request));
+    if late.unsigned_abs() > stale && !has_begun {
         return Due::Unusable(format!(
             "the scheduled time {timestamp} passed {:.0} s ago while no leader could act on it, more than {} s",
             late.as_secs_f64(),

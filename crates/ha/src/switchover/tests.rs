@@ -1,10 +1,12 @@
 //! Switchovers and failovers that an operator requests.
 
+use std::time::Duration;
+
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::SynchronousMode;
 use primacy_model::{Lsn, ScheduledAt, Timeline, Version};
 
-use crate::tests::world::{POSITION, World};
+use crate::tests::world::{POSITION, World, slow_replay};
 use crate::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 
 const HERE: u64 = POSITION.0;
@@ -182,4 +184,77 @@ fn switchover_position_must_reach_the_shutdown_checkpoint() {
         })
         .with(|w| w.job.as_mut().unwrap().shutdown_lsn = Some(Lsn(HERE + 8)));
     assert_eq!(stopping.because(Rule::SwitchoverPosition), Step::Wait);
+}
+
+/// Runs a pass each second, after `change` has set the report of pg2. Returns the second in which the wait ends, and whether the leader
+/// then hands over.
+fn end_of_wait(mut w: World, change: impl Fn(u64, &mut crate::PeerReport)) -> (u64, bool) {
+    for second in 0..600 {
+        w = w.peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+        let report = w.peers.as_mut().and_then(|it| it.get_mut("pg2")?.as_mut());
+        change(second, report.unwrap());
+        let elapsed = Duration::from_secs(second);
+        w.memory.catch_up = w.inspect(|s| {
+            let (now, wall) = (s.now + elapsed, s.wall + elapsed);
+            crate::CatchUp::next(&crate::Situation { now, wall, ..*s })
+        });
+        let step = w.step();
+        if hands_over(&step) || step == CLEARED {
+            return (second, step != CLEARED);
+        }
+    }
+    panic!("the wait does not end");
+}
+
+fn to_pg2() -> World {
+    World::of("pg1").failover(Some("pg1"), Some("pg2"))
+}
+
+#[test]
+fn switchover_catch_up_lasts_while_the_backlog_shrinks() {
+    // Like Patroni, the candidate reports no rate.
+    let shrinks = |second: u64, it: &mut crate::PeerReport| it.replay.backlog = (60 - second) << 20;
+    let stays = |_, it: &mut crate::PeerReport| it.replay.backlog = 60 << 20;
+    assert_eq!(end_of_wait(to_pg2(), |_, _| ()), (0, true));
+    assert_eq!(end_of_wait(to_pg2(), shrinks), (60, true));
+    assert_eq!(end_of_wait(to_pg2(), stays), (5, true));
+    let limited = || {
+        to_pg2().with(|w| {
+            w.cluster.failover.as_mut().unwrap().max_downtime = Some(Duration::from_secs(5))
+        })
+    };
+    assert_eq!(end_of_wait(limited(), shrinks), (60, true));
+    assert_eq!(end_of_wait(limited(), stays), (5, false));
+    let scheduled = to_pg2().with(|w| {
+        let at = ScheduledAt::At {
+            timestamp: Timestamp::UNIX_EPOCH,
+            text: String::new(),
+        };
+        w.cluster.failover.as_mut().unwrap().scheduled_at = Some(at);
+    });
+    assert_eq!(end_of_wait(scheduled, shrinks), (60, true));
+    let failover = World::of("pg1").failover(None, Some("pg2"));
+    assert_eq!(end_of_wait(failover, shrinks), (0, true));
+
+    let to_any = || World::of("pg1").failover(Some("pg1"), None);
+    assert_eq!(end_of_wait(to_any(), shrinks), (60, true));
+    assert_eq!(
+        end_of_wait(to_any(), |_, it| it.replay = slow_replay(60)),
+        (0, true)
+    );
+}
+
+#[test]
+fn switchover_catch_up_outlasts_a_failsafe_promise() {
+    assert_eq!(
+        end_of_wait(to_pg2(), |second, it| it.failsafe_active = second < 25),
+        (25, true)
+    );
+}
+
+#[test]
+fn switchover_catch_up_refuses_a_candidate_that_confirms_nothing() {
+    let mut world = to_pg2().names("", &[("pg2", "async")]);
+    world.wal().senders[0].flush_lsn = Some(Lsn(HERE - 8));
+    assert_eq!(end_of_wait(world, |_, _| ()), (10, false));
 }

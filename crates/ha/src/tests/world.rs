@@ -184,6 +184,7 @@ impl World {
             leader: leader.map(Into::into),
             candidate: candidate.map(Into::into),
             site: None,
+            max_downtime: None,
             scheduled_at: None,
             version: Version(9),
         });

@@ -172,6 +172,7 @@ fn switchover_by_schedule_starts_on_time() {
     let timestamp = driver.wall() + Duration::from_secs(3603);
     driver.cluster.failover = Some(FailoverRequest {
         site: None,
+        max_downtime: None,
         leader: Some("pg1".into()),
         candidate: Some("pg2".into()),
         scheduled_at: Some(ScheduledAt::At {

@@ -1,0 +1,272 @@
+//! Lets the candidates of a switchover get ready while the primary still accepts writes.
+//!
+//! The leader needs only the positions that Patroni reports too. It keeps all its other duties meanwhile.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use primacy_model::{
+    Cluster, FailoverRequest, Lsn, MemberName, SwitchoverWait, Version, WalStatus,
+};
+
+use super::candidates::possible_for;
+use super::{Due, due};
+use crate::forecast::Forecast;
+use crate::race::state::PeerReport;
+use crate::reasons::Reasons;
+use crate::replay::{Replay, ReplayMeter};
+use crate::sites;
+use crate::situation::{Situation, StoreView};
+use crate::time::Moment;
+
+/// Minimum time to wait for a backlog that does not shrink. A longer wait would let it grow.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to wait for a candidate that confirms no WAL, or has stopped responding. A slow disk delays it for less.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two passes of a long wait.
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the leader has seen of the candidates since a switchover became due.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CatchUp {
+    request: Version,
+    since: Moment,
+    /// When a member could last take over.
+    possible_at: Moment,
+    candidates: BTreeMap<MemberName, Progress>,
+    pub(super) verdict: Verdict,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Verdict {
+    Ready,
+    Wait(SwitchoverWait),
+    /// Further waiting gains nothing, for this reason.
+    Futile(String),
+    Refuse(String),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Progress {
+    /// Measures the distance from the candidate's replay to the end of the primary's WAL.
+    meter: ReplayMeter,
+    /// The smallest distance, and its time.
+    nearest: (u64, Moment),
+    /// `None` if the candidate has never been seen to stream from this server.
+    confirmed: Option<Lsn>,
+    unconfirmed_since: Option<Moment>,
+}
+
+impl CatchUp {
+    /// Returns the state with the reports of this pass, or `None` unless this primary has a switchover to perform.
+    pub(crate) fn next(s: &Situation<'_>) -> Option<CatchUp> {
+        let StoreView::Seen(cluster) = s.store else {
+            return s.memory.catch_up.clone().filter(|_| s.is_primary());
+        };
+        let request = cluster.failover.as_ref()?;
+        let applies = request.leader.as_ref() == Some(s.me())
+            && cluster.is_led_by(s.me())
+            && s.is_primary()
+            && s.job.is_none();
+        if !applies || !matches!(due(s, request), Due::Now) {
+            return None;
+        }
+        let known = s.memory.catch_up.clone().filter(|it| it.is_for(request));
+        let Some(peers) = s.peers else { return known };
+        let is_possible = |request: &FailoverRequest| {
+            possible_for(
+                s,
+                cluster,
+                Some(request),
+                None,
+                None,
+                &mut Reasons::default(),
+            )
+            .unwrap_or(false)
+        };
+        if !is_possible(request) {
+            let verdict = Verdict::Wait(SwitchoverWait::Candidate);
+            return known.map(|it| CatchUp { verdict, ..it });
+        }
+        let able: Vec<_> = peers
+            .iter()
+            .filter(|(name, _)| request.candidate.as_ref().is_none_or(|it| it == *name))
+            .filter(|(name, _)| {
+                is_possible(&FailoverRequest {
+                    candidate: Some((*name).clone()),
+                    ..request.clone()
+                })
+            })
+            .filter_map(|(name, report)| Some((name, report.as_ref()?)))
+            .collect();
+        let mut state = known.unwrap_or_else(|| CatchUp {
+            request: request.version,
+            since: s.now,
+            possible_at: s.now,
+            candidates: BTreeMap::new(),
+            verdict: Verdict::Ready,
+        });
+        state.possible_at = s.now;
+        for &(name, report) in &able {
+            let progress = state.candidates.entry(name.clone());
+            progress
+                .or_insert_with(|| Progress::new(s.now))
+                .observe(name, report, s.wal(), s.now);
+        }
+        state.verdict = state.judge(s, cluster, request, &able);
+        Some(state)
+    }
+
+    pub(super) fn is_for(&self, request: &FailoverRequest) -> bool {
+        self.request == request.version
+    }
+
+    /// Returns whether the request stays although no member can take over. One late response must not end a long wait.
+    pub(super) fn expects_candidate(&self, now: Moment) -> bool {
+        now.since(self.possible_at) < SILENCE_TIMEOUT
+    }
+
+    pub(crate) fn wait(&self) -> Option<&SwitchoverWait> {
+        match &self.verdict {
+            Verdict::Wait(wait) => Some(wait),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn next_pass(&self, now: Moment) -> Moment {
+        now + now.since(self.since).clamp(MIN_INTERVAL, MAX_INTERVAL)
+    }
+
+    /// Returns the worst verdict of the candidates that may win the race.
+    fn judge(
+        &self,
+        s: &Situation<'_>,
+        cluster: &Cluster,
+        request: &FailoverRequest,
+        able: &[(&MemberName, &PeerReport)],
+    ) -> Verdict {
+        let judged = able.iter().map(|&(name, report)| {
+            let is_preferred = sites::is_preferred(s, cluster, report.site.as_ref());
+            // Only an agent that has measured its own lag leaves the lock to another candidate.
+            let yields = report.replay.rates.is_some() && !report.replay.time().is_zero();
+            let verdict = self.judge_one(name, report, request, s.now);
+            let has_wal = !self.candidates[name].is_silent(s.now);
+            (
+                (
+                    has_wal,
+                    is_preferred,
+                    report.tags.failover_priority(),
+                    !yields,
+                ),
+                verdict,
+            )
+        });
+        let severity = |verdict: &Verdict| match verdict {
+            Verdict::Ready => 0,
+            Verdict::Futile(_) => 1,
+            Verdict::Refuse(_) => 2,
+            Verdict::Wait(_) => 3,
+        };
+        let worst = judged.max_by_key(|(rank, verdict)| (*rank, severity(verdict)));
+        worst.map_or(Verdict::Ready, |(_, verdict)| verdict)
+    }
+
+    fn judge_one(
+        &self,
+        name: &MemberName,
+        report: &PeerReport,
+        request: &FailoverRequest,
+        now: Moment,
+    ) -> Verdict {
+        let (progress, member) = (&self.candidates[name], name.clone());
+        if progress.is_silent(now) {
+            // The shutdown would wait for `wal_sender_timeout`, and the candidate would then lack commits.
+            return Verdict::Refuse(format!(
+                "{name} has confirmed no WAL for {} s",
+                SILENCE_TIMEOUT.as_secs()
+            ));
+        }
+        let (replay, (_, nearest_at)) = (progress.meter.current, progress.nearest);
+        // A burst of writes must not undo a long wait.
+        let may_shrink = now.since(nearest_at) < SHRINK_TIMEOUT + nearest_at.since(self.since) / 2;
+        if replay.is_worth_awaiting() && may_shrink {
+            return Verdict::Wait(SwitchoverWait::Replay {
+                member,
+                bytes: replay.backlog,
+            });
+        }
+        if progress.unconfirmed_since.is_some() {
+            return Verdict::Wait(SwitchoverWait::Confirmation { member });
+        }
+        if report.failsafe_active {
+            return Verdict::Wait(SwitchoverWait::Promise { member });
+        }
+        let text = format!("{name} does not catch up, and must replay {replay}");
+        match request.max_downtime {
+            _ if replay.time().is_zero() => Verdict::Ready,
+            Some(limit) if Forecast::PROMOTION_TIME + replay.time() > limit => {
+                Verdict::Refuse(format!(
+                    "{text}, which exceeds max_downtime {} s",
+                    limit.as_secs_f64()
+                ))
+            }
+            _ => Verdict::Futile(text),
+        }
+    }
+}
+
+impl Progress {
+    fn new(now: Moment) -> Self {
+        Progress {
+            meter: ReplayMeter::default(),
+            nearest: (u64::MAX, now),
+            confirmed: None,
+            unconfirmed_since: None,
+        }
+    }
+
+    fn is_silent(&self, now: Moment) -> bool {
+        self.unconfirmed_since
+            .is_some_and(|since| now.since(since) >= SILENCE_TIMEOUT)
+    }
+
+    fn observe(
+        &mut self,
+        name: &MemberName,
+        report: &PeerReport,
+        own: Option<&WalStatus>,
+        now: Moment,
+    ) {
+        let senders = own.iter().flat_map(|it| &it.senders);
+        let senders = senders.filter(|it| name.matches_application_name(&it.application_name));
+        let confirmed = senders
+            .filter_map(|it| it.flush_lsn)
+            .max()
+            .max(self.confirmed);
+        // The shutdown sends the rest of the WAL only to a standby that streams from this server.
+        let flushed = confirmed.and(own).map(|it| it.flush_lsn);
+        let confirms =
+            confirmed >= flushed || self.confirmed.is_some() && confirmed > self.confirmed;
+        self.unconfirmed_since = (!confirms).then(|| self.unconfirmed_since.unwrap_or(now));
+        self.confirmed = confirmed;
+
+        let end = report.position.max(flushed.unwrap_or_default());
+        let unsent = report.position.behind(end);
+        let backlog = report.replay.backlog.saturating_add(unsent);
+        let is_held = report.replay.is_held && unsent < Replay::MIN_BACKLOG;
+        self.meter.observe(
+            Replay {
+                backlog,
+                is_held,
+                ..report.replay
+            },
+            end,
+            now,
+        );
+        if backlog.saturating_add(Replay::MIN_BACKLOG) <= self.nearest.0 {
+            self.nearest = (backlog, now);
+        }
+    }
+}
