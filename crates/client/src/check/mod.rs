@@ -3,6 +3,7 @@
 pub mod causes;
 mod change;
 mod differences;
+mod downtime;
 mod incident;
 mod members;
 mod problems;
@@ -38,6 +39,7 @@ use crate::http::RequestError;
 use crate::long_operation::{Kind, LongOperation};
 use crate::operations::overrides::leftovers;
 pub use change::settle_time;
+use downtime::whole_seconds;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
 use report::Doubt;
@@ -50,7 +52,7 @@ pub use voters::{indispensable_hosts, quorum_warning};
 const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
 /// The limits of every test.
 const NEVER_TESTED: [&str; 2] = [
-    "the promotion itself, the results of scripts, and the time to replay WAL (`primacy drill` tests them)",
+    "the promotion itself, and the results of scripts (`primacy drill` tests them)",
     "passwords in pg_hba.conf, arguments of commands, and settings that sessions change themselves",
 ];
 
@@ -180,6 +182,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     };
     let is_lossless = is_switchover || is_failover_lossless && exceptions.is_empty();
     let settings = cluster.config.as_ref().map(|it| &it.value);
+    let standbys = facts.needed_standbys(&forecast, &problems, is_switchover);
     let mut report = Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
         doubt: None,
@@ -209,7 +212,15 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         sites: (sites.iter())
             .map(|it| facts.site_line(it, &problems, is_lossless))
             .collect(),
-        blocks_commits: !is_switchover && facts.leaves_no_standby(&forecast, &problems),
+        blocks_commits: standbys.as_ref().is_some_and(Vec::is_empty),
+        replay: match chosen {
+            Some(candidate) => facts.switchover_delay(candidate),
+            None => facts.failover_delay(&forecast.winners, &standbys.unwrap_or_default()),
+        },
+        switchover_seconds: forecast
+            .winners
+            .first()
+            .map(|it| whole_seconds(facts.switchover_time(it))),
         exceptions,
         prospects: match forecast.winners.first() {
             Some(candidate) if !is_switchover => facts.prospects(candidate),
@@ -271,8 +282,13 @@ impl Facts<'_> {
         })
     }
 
-    /// Returns whether the winner of a failover would need a synchronous standby, and have none.
-    fn leaves_no_standby(&self, forecast: &Forecast, problems: &[Problem]) -> bool {
+    /// Returns the members that could confirm the winner's commits, if it would need one. After a switchover, the former leader can.
+    fn needed_standbys(
+        &self,
+        forecast: &Forecast,
+        problems: &[Problem],
+        is_switchover: bool,
+    ) -> Option<Vec<&Member>> {
         let cannot_write = |name: &MemberName| {
             (problems.iter()).any(|it| it.is(ProblemKind::CannotWrite) && **name == *it.member)
         };
@@ -281,17 +297,17 @@ impl Facts<'_> {
             .first()
             .and_then(|it| self.cluster.member(it));
         let site = winner.and_then(|it| it.data.site.as_deref());
-        let can_confirm = |it: &Member| {
-            !self.cluster.is_led_by(&it.name)
+        let can_confirm = |it: &&Member| {
+            (is_switchover || !self.cluster.is_led_by(&it.name))
                 && forecast.winners.first() != Some(&it.name)
                 && self.is_running(it)
                 && !it.data.tags.nosync()
                 && (self.global.synchronous_cross_site).admits(site, it.data.site.as_deref())
                 && !cannot_write(&it.name)
+                && (self.cluster.is_led_by(&it.name) || !self.holds_replay(it))
         };
-        self.global.synchronous_mode_strict
-            && self.is_synchronous()
-            && !self.cluster.members.iter().any(can_confirm)
+        (self.global.synchronous_mode_strict && self.is_synchronous())
+            .then(|| self.cluster.members.iter().filter(can_confirm).collect())
     }
 
     fn profile(&self, name: &MemberName) -> Option<&Profile> {
@@ -581,12 +597,19 @@ let text = format!("restore_command on {name} does not return {file}, which the 
             });
         }
         let time = match is_switchover {
-            true => Forecast::PROMOTION_TIME,
-            false => self.failover_time(problems, false),
+            true => self.switchover_time(candidate),
+            false => {
+                let usual = self.failover_time(problems, false);
+                let standbys = self
+                    .needed_standbys(forecast, problems, false)
+                    .unwrap_or_default();
+                self.failover_delay(&forecast.winners, &standbys)
+                    .map_or(usual, |it| it.prolong(usual))
+            }
         };
         Failover::Works {
             candidate: candidate.clone(),
-            seconds: time.as_secs_f64().ceil() as u64,
+            seconds: whole_seconds(time),
             is_lossless,
         }
     }

@@ -9,6 +9,7 @@ use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
 
+use super::downtime::{ReplayDelay, whole_seconds};
 use super::prospects::Prospect;
 use super::sites::SiteLine;
 use super::{Incident, causes, problem_lines, router_advice, router_line};
@@ -30,6 +31,9 @@ pub struct Report {
     pub awaits_repair: bool,
     /// The new primary would have no synchronous standby, and must not commit without one.
     pub blocks_commits: bool,
+    pub replay: Option<ReplayDelay>,
+    /// The time without writes in a switchover to the candidate.
+    pub switchover_seconds: Option<u64>,
     /// The commits that may be lost although replication is synchronous: `in database shop (synchronous_commit = off)`.
     pub exceptions: Vec<String>,
     /// The databases that have unlogged tables.
@@ -143,6 +147,8 @@ impl Report {
             is_switchover: false,
             awaits_repair: false,
             blocks_commits: false,
+            replay: None,
+            switchover_seconds: None,
             exceptions: Vec::new(),
             unlogged: Vec::new(),
             sites: Vec::new(),
@@ -209,6 +215,29 @@ impl Report {
         self.doubt
             .is_none()
             .then_some(matches!(self.failover, Failover::Works { .. }))
+    }
+
+    /// Fails unless the forecast says that writes stop for at most `limit`.
+    pub fn require_downtime(&self, limit: Option<Duration>) -> Result<(), String> {
+        let Some(limit) = limit.map(|it| it.as_secs_f64()) else {
+            return Ok(());
+        };
+        let reason = match &self.failover {
+            Failover::Fails(reason) => reason.clone(),
+            _ if self.blocks_commits => {
+                "commits would wait until a standby returns (synchronous_mode_strict)".into()
+            }
+            Failover::Works { seconds, .. } if *seconds as f64 <= limit => return Ok(()),
+            Failover::Works { seconds, .. } => {
+                let cause = (self.replay.as_ref())
+                    .map(|it| format!(", because {} must replay {}", it.member, it.replay));
+                format!(
+                    "writes would stop for about {seconds} s{}",
+                    cause.unwrap_or_default()
+                )
+            }
+        };
+        Err(format!("--max-downtime {limit} cannot be kept: {reason}"))
     }
 
     pub(crate) fn to_verdict(&self, at: Timestamp) -> Option<Verdict> {
@@ -288,6 +317,7 @@ impl Report {
                 text +=
                     &format!("The unlogged tables in these databases would be empty: {names}.\n");
             }
+            text.extend(self.replay.iter().map(|it| escape::line(&it.text()) + "\n"));
             if self.is_leader_new {
                 text += "The leader is new. A failover is faster after its first ttl.\n";
             } else if self.awaits_repair {
@@ -361,6 +391,8 @@ impl Report {
                 json!({
                     "works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless,
                     "exceptions": self.exceptions, "unlogged": self.unlogged, "commits_wait": self.blocks_commits,
+                    "switchover_seconds": self.switchover_seconds,
+                    "replay_seconds": self.replay.as_ref().map_or(0, |it| whole_seconds(it.replay.time())),
                 })
             }
             (_, Failover::Fails(reason)) => json!({"works": false, "reason": reason}),

@@ -48,7 +48,9 @@ impl Facts<'_> {
                 needs_lease,
                 blocks_commits,
             } => {
-                let time = seconds(self.failover_time(problems, *needs_lease));
+                let usual = self.failover_time(problems, *needs_lease);
+                let delay = self.failover_delay(std::slice::from_ref(member), &[]);
+                let time = seconds(delay.map_or(usual, |it| it.prolong(usual)));
                 let commits = match is_lossless {
                     true => "no acknowledged commit is lost",
                     false => "the last commits may be lost",

@@ -137,6 +137,40 @@ fn the_rule_that_excludes_each_member_is_named() {
 }
 
 #[test]
+fn replay_is_part_of_the_downtime_unless_a_switchover_awaits_it() {
+    for (leader_waits, receive_rate, switchover) in
+        [(true, 0, 2), (true, 2_000_000, 51), (false, 0, 51)]
+    {
+        let mut cluster = synchronous();
+        cluster.members[0].data.awaits_candidates = leader_waits;
+        let mut facts = facts(&cluster, [100_000_000; 3]);
+        member(&mut facts, "pg2").status["xlog"] = json!({
+            "received_location": 100_000_000, "replayed_location": 0, "replay_rate": 2_000_000, "receive_rate": receive_rate,
+        });
+        let json = judge(&facts, None).json();
+        assert_eq!(json["failover"]["seconds"], 51);
+        assert_eq!(json["failover"]["switchover_seconds"], switchover);
+        let limited =
+            judge(&facts, Some(&"pg2".into())).require_downtime(Some(Duration::from_secs(2)));
+        assert_eq!(limited.is_ok(), switchover == 2);
+    }
+}
+
+#[test]
+fn a_delayed_standby_confirms_no_commit_of_a_new_primary() {
+    let cluster = synchronous();
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    facts.global.synchronous_mode_strict = true;
+    assert!(!judge(&facts, None).blocks_commits);
+    member(&mut facts, "pg3").profile = Some(Ok(Profile {
+        replay_limit: Some("recovery_min_apply_delay = 1h".into()),
+        ..Profile::default()
+    }));
+    assert!(judge(&facts, None).blocks_commits);
+    assert!(!judge(&facts, Some(&"pg2".into())).blocks_commits);
+}
+
+#[test]
 fn synchronous_standbys_take_over_fast_and_lose_nothing() {
     let mut cluster = synchronous();
     assert_eq!(
@@ -245,7 +279,11 @@ fn commits_that_wait_for_no_standby_are_named() {
         assert!(report.text().contains(expected), "{}", report.text());
         assert_eq!(
             report.failover,
-            works("pg2", 2, expected == "without losing")
+            works(
+                "pg2",
+                if expected.contains("role") { 30 } else { 2 },
+                expected == "without losing"
+            )
         );
         assert_eq!(
             judge(&facts, Some(&"pg2".into())).failover,

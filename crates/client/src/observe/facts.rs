@@ -9,6 +9,7 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, TimingLimits};
 use primacy_dcs::{Host, Majority, Store};
+use primacy_ha::{Moment, PeerReport, Replay, ReplayMeter};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
 use primacy_net::{HttpClient, Method};
@@ -25,6 +26,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum age of a member's status at the end of the trials. They take longer only if something hangs.
 const STATUS_MAX_AGE: Duration = Duration::from_secs(5);
+/// Time between the two positions from which a rate of replay is calculated.
+const REPLAY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum characters of an error's body. A proxy may respond with a whole page.
 const MAX_REASON_LENGTH: usize = 200;
 /// Time between two tests of a cluster that is changing. Each costs every member several logins.
@@ -140,6 +143,7 @@ pub async fn collect<'a>(
     if began.elapsed() > STATUS_MAX_AGE {
         refresh_statuses(remote, cluster, &mut members).await;
     }
+    measure_replay(remote, cluster, &mut members).await;
     let later = remote.read(target).await;
     let mut facts = Facts {
         scope: &target.scope,
@@ -158,6 +162,39 @@ pub async fn collect<'a>(
     };
     facts.discount_failing_voters();
     facts
+}
+
+/// Adds the rate of replay to each status that has a backlog without one. Patroni measures none, and an agent may not have begun.
+async fn measure_replay(
+    remote: &Remote,
+    cluster: &Cluster,
+    members: &mut BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
+) {
+    let requests = members.iter_mut().map(|(name, response)| async move {
+        let (member, status) = (cluster.member(name)?, &mut response.as_mut().ok()?.status);
+        let known = Replay::from_json(&status["xlog"]);
+        if !known.is_busy() || known.rates.is_some() {
+            return None;
+        }
+        let (began, mut meter) = (Instant::now(), ReplayMeter::default());
+        loop {
+            let (mut current, _) = request_status(remote, member).await.ok()?;
+            let report = PeerReport::from_json(&current)?;
+            meter.observe(report.replay, report.position, Moment(began.elapsed()));
+            meter
+                .current
+                .add_to(current.get_mut("xlog").filter(|it| it.is_object())?);
+            *status = current;
+            if !meter.current.is_busy()
+                || meter.current.rates.is_some()
+                || began.elapsed() > RESPONSE_TIMEOUT
+            {
+                return Some(());
+            }
+            sleep(REPLAY_INTERVAL).await;
+        }
+    });
+    join_all(requests).await;
 }
 
 async fn refresh_statuses(
