@@ -117,7 +117,7 @@ impl Action {
         Ok(cluster)
     }
 
-    /// `signal` ends only the wait of an action that [needs synchrony](Self::needs_synchrony), which then restores its setting.
+    /// `signal` ends only the waits before a switchover. An action that [needs synchrony](Self::needs_synchrony) then restores its setting.
     pub async fn perform(
         &self,
         remote: &Remote,
@@ -135,12 +135,16 @@ impl Action {
                     target,
                     cluster.leader_name(),
                     &member.name,
+                    None,
                     progress,
                     signal,
                 )
                 .await
             }
-            Operation::Switchover => switchover::switch_to(remote, cluster, member.clone()).await,
+            Operation::Switchover => {
+                let plan = switchover::Plan::switch_to(cluster, member.clone(), None);
+                switchover::request(remote, target, cluster, &plan, progress, signal).await
+            }
             Operation::Restart if cluster.is_led_by(&member.name) => {
                 super::restart(remote, member, &json!({})).await
             }

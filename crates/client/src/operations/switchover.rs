@@ -1,15 +1,25 @@
 //! Asks a member to change the leader.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use primacy_model::{Cluster, Member};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::{Outcome, Status};
 use crate::http::REQUEST_TIMEOUT;
 use crate::members::leader;
-use crate::{Remote, global_config};
+use crate::{Remote, Target, global_config};
+
+/// Time between two reads of the store during a request. Most switchovers end before the first one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two lines about a wait.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time for a response while the leader reports that it waits for the candidate.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// A planned or a forced change of leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +37,21 @@ pub struct Plan {
     pub site: Option<String>,
     /// ISO 8601.
     pub scheduled_at: Option<String>,
+    pub max_downtime: Option<Duration>,
+}
+
+impl Plan {
+    /// Returns the plan to switch over now. The leader refuses if it is not that of `cluster`.
+    pub fn switch_to(cluster: &Cluster, candidate: Member, max_downtime: Option<Duration>) -> Self {
+        Plan {
+            kind: Kind::Switchover,
+            leader: leader(cluster),
+            candidate: Some(candidate),
+            site: None,
+            scheduled_at: None,
+            max_downtime,
+        }
+    }
 }
 
 impl Kind {
@@ -47,8 +72,76 @@ pub fn request_timeout(cluster: &Cluster) -> Duration {
         + REQUEST_TIMEOUT
 }
 
+/// Requests the change, and reports why the leader waits. `cancel` ends only such a wait.
+pub async fn request(
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    plan: &Plan,
+    mut progress: impl FnMut(&str),
+    cancel: impl Future<Output = ()>,
+) -> Outcome {
+    let (timeout, mut last_wait) = (request_timeout(cluster), None);
+    let leader = plan
+        .leader
+        .as_ref()
+        .filter(|it| plan.kind == Kind::Switchover && it.data.awaits_candidates);
+    let Some(leader) = leader else {
+        return send(remote, plan, timeout).await;
+    };
+    let watch = async {
+        let (mut cancel, mut is_cancelled) = (pin!(cancel), false);
+        let (mut deadline, mut report_at) = (Instant::now() + timeout, Instant::now());
+        while Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            let current = remote.read(target).await.ok();
+            let Some(wait) = current.as_ref().and_then(Cluster::switchover_wait) else {
+                continue;
+            };
+            deadline = Instant::now() + timeout;
+            if last_wait.replace(wait.clone()).is_none() {
+                let group = target
+                    .group
+                    .map(|it| format!(" --group {it}"))
+                    .unwrap_or_default();
+                progress(&format!(
+                    "{} remains the primary until the candidate is ready. To cancel: `primacy flush {}{group} switchover`",
+                    leader.name, target.scope
+                ));
+            }
+            if Instant::now() >= report_at {
+                report_at = Instant::now() + REPORT_INTERVAL;
+                progress(&crate::escape::line(&format!("waiting: {wait}")));
+            }
+            is_cancelled = is_cancelled || cancel.as_mut().now_or_never().is_some();
+            if is_cancelled {
+                // The response to the first request shows the result.
+                let _ = remote
+                    .request(leader, Method::DELETE, "switchover", None)
+                    .await;
+            }
+        }
+        Outcome::new(
+            Status::Unknown,
+            format!(
+                "{} did not respond within {} s",
+                leader.name,
+                timeout.as_secs()
+            ),
+        )
+    };
+    let mut outcome = tokio::select! {
+        outcome = send(remote, plan, CATCH_UP_TIMEOUT) => outcome,
+        outcome = watch => outcome,
+    };
+    if let Some(wait) = last_wait.filter(|_| outcome.status == Status::Refused) {
+        outcome.text += &format!(": {wait}. `primacy why` prints the details");
+    }
+    outcome
+}
+
 /// Sends the request to the leader, or else to the candidate. Falls back to `/failover` for old Patroni versions.
-pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome {
+async fn send(remote: &Remote, plan: &Plan, timeout: Duration) -> Outcome {
     let name = |member: &Option<Member>| {
         member
             .as_ref()
@@ -65,11 +158,13 @@ pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome
     if let Some(at) = &plan.scheduled_at {
         body.insert("scheduled_at".into(), json!(at));
     }
+    if let Some(limit) = plan.max_downtime {
+        body.insert("max_downtime".into(), json!(limit.as_secs_f64()));
+    }
     let body = Value::Object(body);
     let Some(asked) = plan.leader.as_ref().or(plan.candidate.as_ref()) else {
         return Outcome::new(Status::Refused, "the cluster has no leader");
     };
-    let timeout = request_timeout(cluster);
     let post = |endpoint| {
         remote
             .members
@@ -84,18 +179,6 @@ pub async fn request(remote: &Remote, cluster: &Cluster, plan: &Plan) -> Outcome
         return Outcome::of(post("failover").await);
     }
     answer
-}
-
-/// Switches over now. The leader refuses if it is not that of `cluster`.
-pub async fn switch_to(remote: &Remote, cluster: &Cluster, candidate: Member) -> Outcome {
-    let plan = Plan {
-        kind: Kind::Switchover,
-        leader: leader(cluster),
-        candidate: Some(candidate),
-        site: None,
-        scheduled_at: None,
-    };
-    request(remote, cluster, &plan).await
 }
 
 /// Returns the leader's confirmation, or why there is none.

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::overrides::{Overrides, Setting};
-use super::switchover::{request_timeout, switch_to};
+use super::switchover::{Plan, request, request_timeout};
 use super::{Outcome, Status};
 use crate::{Remote, Target, global_config};
 
@@ -28,10 +28,12 @@ pub async fn switch_over(
     target: &Target,
     leader: Option<&MemberName>,
     candidate: &MemberName,
+    max_downtime: Option<Duration>,
     mut progress: impl FnMut(&str),
     signal: impl Future<Output = ()>,
 ) -> Outcome {
     let mut overrides = Overrides::new(remote, target);
+    let mut signal = std::pin::pin!(signal);
     let steps = async {
         let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
         require_possible(&cluster, candidate)?;
@@ -44,12 +46,13 @@ pub async fn switch_over(
                 let seconds = CONFIRMATION_TIMEOUT.as_secs();
                 format!("{candidate} did not become synchronous within {seconds} s. `primacy why` prints the reason")
             })??,
-            () = signal => return Err("interrupted before the switchover".to_owned()),
+            () = &mut signal => return Err("interrupted before the switchover".to_owned()),
         };
         let member = cluster
             .member(candidate)
             .ok_or_else(|| format!("{candidate} has left the cluster"))?;
-        Ok(switch_to(remote, &cluster, member.clone()).await)
+        let plan = Plan::switch_to(&cluster, member.clone(), max_downtime);
+        Ok(request(remote, target, &cluster, &plan, &mut progress, &mut signal).await)
     };
     let outcome = steps
         .await

@@ -265,6 +265,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                     .args(configuration_options()),
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
+                    .arg(max_downtime().help("With --rolling: refuse if the forecast says that writes would stop for longer"))
                     .args(configuration_options()),
                 Program::Primacy if *name == "resume" => command
                     .arg(option("abandon", None, "Give up this long operation, such as restore, after the loss of its host").value_name("OPERATION"))
@@ -275,6 +276,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                         "If the candidate is an asynchronous standby, make all standbys synchronous until it leads",
                     ))
                     .arg(flag("keep-sessions", "Give up if a router would have to close a session or to end a long transaction"))
+                    .arg(max_downtime())
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
             }
@@ -290,6 +292,11 @@ pub fn configuration_options() -> [Arg; 3] {
         option("dcs-url", Some('d'), "The DCS connect url").visible_alias("dcs"),
         flag("insecure", "Allow connections to SSL sites without certs").short('k'),
     ]
+}
+
+fn max_downtime() -> Arg {
+    let help = "Refuse, and change nothing, if the forecast says that writes would stop for longer";
+    option("max-downtime", None, help).value_name("SECONDS")
 }
 
 /// Returns the options of `restart` that patronictl does not have.
@@ -441,6 +448,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             option("via", None, "Write through this proxy or virtual address instead of directly to the members").value_name("HOST:PORT"),
             option("username", Some('U'), "The client's user (default: PGUSER, or the superuser of the configuration)"),
             option("dbname", None, "The database for the table primacy_drill (default: PGDATABASE, or postgres)"),
+            max_downtime(),
             option("max-outage", None, "Report a failure if writes stop for longer").value_name("SECONDS"),
             option("timeout", None, "Maximum time for each wait, such as for the former leader to stream (default: 300)").value_name("SECONDS"),
             option("window", None, "Change the leader only in this period of local time, such as 'Sat,Sun 02:00-04:00'"),

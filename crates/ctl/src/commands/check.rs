@@ -1,13 +1,13 @@
 //! `check` and `switchover --dry-run`. They change nothing.
 
 use jiff::Timestamp;
-use primacy_client::Error;
 use primacy_client::check::{Failover, Report, judge};
 use primacy_client::observe::facts::{
     Depth, RESPONSE_TIMEOUT, collect, failover_report_of, incident, read_with_members,
 };
 use primacy_client::operations::pause::is_for_rekey;
-use primacy_model::{MemberName, Problem, ProblemKind};
+use primacy_client::{Error, Remote, Target};
+use primacy_model::{Cluster, MemberName, Problem, ProblemKind};
 use primacy_net::CertificateSource;
 use tokio::time::Instant;
 
@@ -63,7 +63,11 @@ fn unfinished_rekey(context: &Context) -> Option<Problem> {
 
 /// `switchover --dry-run`.
 pub(super) async fn dry_run(context: &mut Context) -> Result<(), Failure> {
-    let report = switchover_report(context).await.map_err(untested)?;
+    let limit = context.options.seconds("max-downtime")?;
+    let mut report = switchover_report(context).await.map_err(untested)?;
+    if let (Some(true), Err(reason)) = (report.works(), report.require_downtime(limit)) {
+        report.failover = Failover::Fails(reason);
+    }
     print(context, &report)
 }
 
@@ -128,14 +132,25 @@ async fn switchover_report(context: &Context) -> Result<Report, Failure> {
         refuse!("Member {name} is not a replica of cluster {scope}");
     }
     let site = super::switchover::requested_site(context, &cluster)?;
-    let facts = collect(&remote, &target, &cluster, Depth::Thorough).await;
+    Ok(judge_switchover(&remote, &target, &cluster, chosen, site).await)
+}
+
+/// Judges a switchover to the `chosen` member, to a member in `site`, or else to the best one.
+pub(super) async fn judge_switchover(
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    chosen: Option<MemberName>,
+    site: Option<String>,
+) -> Report {
+    let facts = collect(remote, target, cluster, Depth::Thorough).await;
     let of_site = (cluster.members.iter())
         .filter(|it| site.is_some() && it.data.site == site && !cluster.is_led_by(&it.name))
         .min_by_key(|it| facts.forecast(Some(&it.name)).winners.is_empty());
     let chosen = chosen.or(of_site.map(|it| it.name.clone()));
     let candidate = chosen.or_else(|| facts.forecast(None).winners.into_iter().next());
-    Ok(Report {
+    Report {
         is_switchover: true,
         ..judge(&facts, candidate.as_ref()).settled()
-    })
+    }
 }

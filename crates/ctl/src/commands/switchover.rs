@@ -26,6 +26,9 @@ const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
 /// Maximum time for the voters of the store to respond. Only a warning depends on them.
 const VOTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
+/// Maximum time for the status of the new leader. Only a warning depends on it.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     if context.options.is_set("dry-run") {
         return super::check::dry_run(context).await;
@@ -54,6 +57,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         // The operator may have taken minutes to answer.
         sessions::announce(context, &remote, &cluster).await?;
     }
+    require_downtime(context, &remote, &target, &cluster, &plan).await?;
     let began = Instant::now();
     if let Some(text) = plan
         .candidate
@@ -62,7 +66,17 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     {
         context.warn(text);
     }
-    let answer = request(&remote, &cluster, &plan).await;
+    let mut errors = ErrorStream::of(&context.console);
+    let mut progress = |text: &str| errors.write(&format!("{text}\n"));
+    let answer = request(
+        &remote,
+        &target,
+        &cluster,
+        &plan,
+        &mut progress,
+        std::future::pending(),
+    )
+    .await;
     match answer.code {
         Some(412)
             if let Some(candidate) = &plan.candidate
@@ -76,11 +90,18 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
                     return Ok(());
                 }
             }
-            let (signal, mut errors) = (termination()?, ErrorStream::of(&context.console));
+            let signal = termination()?;
             context.console.set_terminal_in_use(true);
-            let progress = |text: &str| errors.write(&format!("{text}\n"));
-            let outcome =
-                synchronous::switch_over(&remote, &target, leader, name, progress, signal).await;
+            let outcome = synchronous::switch_over(
+                &remote,
+                &target,
+                leader,
+                name,
+                plan.max_downtime,
+                progress,
+                signal,
+            )
+            .await;
             let text = confirmation(outcome).map_err(Failure::Refused)?;
             context.print(format!("{} {text}", precise_timestamp()))?;
             context.show_members(&target, &remote.read(&target).await?)
@@ -91,13 +112,60 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             write_request(context, &remote, &target, &cluster, &plan).await
         }
     }?;
-    if has_routers
+    if context.program == Program::Primacy
         && let Ok(after) = remote.read(&target).await
         && after.leader_name() != cluster.leader_name()
     {
-        sessions::report(context, &remote, &after, began).await?;
+        match unfinished_replay(&remote, &after).await {
+            Some(text) => context.warn(text),
+            None if has_routers => sessions::report(context, &remote, &after, began).await?,
+            None => {}
+        }
     }
     Ok(())
+}
+
+/// Refuses a switchover whose forecast exceeds `--max-downtime`.
+async fn require_downtime(
+    context: &Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    plan: &Plan,
+) -> Result<(), Failure> {
+    if plan.max_downtime.is_none() {
+        return Ok(());
+    }
+    let (mut cluster, chosen) = (
+        cluster.clone(),
+        plan.candidate.as_ref().map(|it| it.name.clone()),
+    );
+    if let Some(name) = chosen
+        .as_ref()
+        .filter(|it| context.options.is_set("make-synchronous") && !cluster.sync.has_standby(it))
+    {
+        cluster.sync.standbys.push(name.clone());
+    }
+    let report =
+        super::check::judge_switchover(remote, target, &cluster, chosen, plan.site.clone()).await;
+    let result = report.require_downtime(plan.max_downtime);
+    result.map_err(|reason| Failure::refused(format!("{reason}. Nothing was changed")))
+}
+
+/// Returns a warning if the new leader cannot accept writes yet. A member confirms the request as soon as the lock has moved.
+async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String> {
+    let leader = cluster
+        .leader_member()
+        .filter(|_| global_config(cluster).standby_cluster.is_none())?;
+    let response = remote.get(leader, "", STATUS_TIMEOUT).await.ok()?;
+    let replay =
+        primacy_ha::PeerReport::from_json(&serde_json::from_str(&response.body).ok()?)?.replay;
+    replay.is_worth_awaiting().then(|| {
+        format!(
+            "{} is still read-only: it must first replay {replay}",
+            leader.name
+        )
+    })
 }
 
 /// Asks whether the candidate should become synchronous. A script, which has `--force` or no further input, declines.
@@ -184,6 +252,7 @@ async fn plan(
     kind: Kind,
 ) -> Result<Plan, Failure> {
     let scope = &target.scope;
+    let max_downtime = context.options.seconds("max-downtime")?;
     let leader = leader(cluster);
     if kind == Kind::Switchover {
         choose_leader(context, target, cluster).await?;
@@ -205,8 +274,9 @@ async fn plan(
         Kind::Switchover => choose_time(context, cluster).await?,
         Kind::Failover => None,
     };
-    for option in ["make-synchronous", "keep-sessions"] {
-        if scheduled_at.is_some() && context.options.is_set(option) {
+    for option in ["make-synchronous", "keep-sessions", "max-downtime"] {
+        let is_given = context.options.is_set(option) || context.options.text(option).is_some();
+        if scheduled_at.is_some() && is_given {
             return Err(context.options.invalid(format!(
                 "'--{option}' cannot be used with a scheduled time."
             )));
@@ -243,6 +313,7 @@ async fn plan(
         candidate,
         site,
         scheduled_at,
+        max_downtime,
     })
 }
 
@@ -446,6 +517,7 @@ async fn write_request(
         plan.site.as_deref(),
         plan.scheduled_at.as_deref(),
     );
+    let text = FailoverRequest::with_max_downtime(text, plan.max_downtime);
     remote
         .cluster(target)
         .write_failover(&text, Expected::Anything, store_deadline())

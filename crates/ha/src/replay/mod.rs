@@ -115,7 +115,7 @@ impl Replay {
     }
 
     /// Returns whether waiting may shorten a promotion.
-    pub(crate) fn is_worth_awaiting(&self) -> bool {
+    pub fn is_worth_awaiting(&self) -> bool {
         self.is_busy() && (self.rates.is_none() || !self.time().is_zero())
     }
 

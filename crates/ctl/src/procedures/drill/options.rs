@@ -20,6 +20,8 @@ pub(super) struct DrillOptions {
     pub(super) returns: bool,
     /// The address that applications use.
     pub(super) via: Option<ConnUrl>,
+    /// The limit for the forecast. `max_outage` is that for the measurement.
+    pub(super) max_downtime: Option<Duration>,
     pub(super) max_outage: Option<Duration>,
     pub(super) timeout: Duration,
     pub(super) window: Option<Window>,
@@ -41,6 +43,7 @@ impl DrillOptions {
             allow_data_loss: options.is_set("allow-data-loss"),
             returns: !options.is_set("no-return"),
             via: options.parsed("via", "HOST:PORT", address)?,
+            max_downtime: options.seconds("max-downtime")?,
             max_outage: options.seconds("max-outage")?,
             timeout: options.seconds("timeout")?.unwrap_or(DEFAULT_TIMEOUT),
             window: options.parsed("window", window_example, Window::parse)?,

@@ -89,6 +89,16 @@ impl Plan {
             refuse!("`primacy check` reports a critical problem");
         }
         let leader = suitable_leader(&cluster, options).map_err(Failure::Refused)?;
+        if options.max_downtime.is_some() && !options.kill && candidate.is_none() {
+            let switchover = examine(remote, target, &cluster, Some(best)).await;
+            switchover
+                .require_downtime(options.max_downtime)
+                .map_err(Failure::Refused)?;
+        } else {
+            check
+                .require_downtime(options.max_downtime)
+                .map_err(Failure::Refused)?;
+        }
         if options.kill && !is_lossless && !options.allow_data_loss {
             if !check.exceptions.is_empty() {
                 let list = check.exceptions.join(", ");

@@ -126,9 +126,25 @@ impl Rehearsal<'_> {
             candidate: Some(candidate.clone()),
             site: None,
             scheduled_at: None,
+            max_downtime: self.options.max_downtime,
         };
-        let Outcome { status, code, text } =
-            switchover::request(self.remote, cluster, &request).await;
+        let mut errors = self.progress.clone();
+        let progress = |text: &str| errors.write(&format!("{} {text}\n", timestamp()));
+        let start = Instant::now();
+        let cancel = async {
+            while self.may_continue().is_ok() && start.elapsed() < self.options.timeout {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let Outcome { status, code, text } = switchover::request(
+            self.remote,
+            self.target,
+            cluster,
+            &request,
+            progress,
+            cancel,
+        )
+        .await;
         match status {
             Status::Done | Status::Requested => {}
             Status::Unknown => {
@@ -231,11 +247,9 @@ impl Rehearsal<'_> {
             if mode != SynchronousMode::Off && !cluster.sync.has_standby(original) {
                 return Err(format!("{original} is not a synchronous standby"));
             }
-            match examine(self.remote, self.target, &cluster, Some(original))
-                .await
-                .failover
-            {
-                Failover::Works { .. } => Ok(()),
+            let check = examine(self.remote, self.target, &cluster, Some(original)).await;
+            match &check.failover {
+                Failover::Works { .. } => check.require_downtime(self.options.max_downtime),
                 Failover::Fails(reason) => {
                     Err(format!("a return to {original} would fail: {reason}"))
                 }

@@ -11,7 +11,7 @@ use primacy_client::long_operation::Kind;
 use primacy_client::observe::facts::examine;
 use primacy_client::operations::overrides::Overrides;
 use primacy_client::operations::{switchover, synchronous};
-use primacy_model::{MemberName, ProblemKind};
+use primacy_model::{Member, MemberName, ProblemKind};
 
 use self::plan::{Plan, Selection, Step};
 use super::{CHECK_TIMEOUT, Site, Snapshot, report, require, wait_for};
@@ -36,7 +36,13 @@ pub(crate) fn validate(options: &Options) -> Result<(), Failure> {
     let is_given = |name: &&str| options.is_set(name) || options.text(name).is_some();
     let first_of = |names: &[&'static str]| names.iter().copied().find(is_given);
     if !options.is_set("rolling") {
-        return match first_of(&["no-switchover", "return", "since", "dry-run"]) {
+        return match first_of(&[
+            "no-switchover",
+            "return",
+            "since",
+            "dry-run",
+            "max-downtime",
+        ]) {
             Some(name) => Err(options.invalid(format!("'--{name}' needs '--rolling'."))),
             None => Ok(()),
         };
@@ -47,7 +53,7 @@ pub(crate) fn validate(options: &Options) -> Result<(), Failure> {
     for (option, excluded) in [
         ("rolling", &["role", "any", "scheduled", "pg-version"][..]),
         ("pending", &["since"]),
-        ("no-switchover", &["return"]),
+        ("no-switchover", &["return", "max-downtime"]),
     ] {
         if let Some(name) = first_of(excluded).filter(|_| is_given(&option)) {
             return Err(options.invalid(format!("'--{option}' cannot be used with '--{name}'.")));
@@ -59,6 +65,7 @@ pub(crate) fn validate(options: &Options) -> Result<(), Failure> {
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let options = &context.options;
     let timeout = options.seconds("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
+    let max_downtime = options.seconds("max-downtime")?;
     let since = options.text("since").map(past).transpose()?;
     let selection = match options.is_set("pending") {
         true => Selection::Pending,
@@ -86,6 +93,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         checked.map_err(|reason| Failure::refused(format!("{reason}. Nothing was changed")))?;
     if steps.is_empty() {
         return context.print(format!("No member of {} needs a restart.", site.name));
+    }
+    if let Err(reason) = require_downtime(&site, &snapshot, &steps, max_downtime).await {
+        refuse!("{reason}. Nothing was changed");
     }
     let first_leader = steps.iter().find_map(|step| match step {
         Step::Switchover(leader) if options.is_set("return") => Some(leader),
@@ -125,6 +135,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let mut rolling = Rolling {
         site: &site,
         plan,
+        max_downtime,
         timeout,
         progress,
         overrides: Overrides::new(&site.remote, &site.target),
@@ -196,6 +207,55 @@ async fn check(
     Ok((snapshot, plan, steps))
 }
 
+/// Fails if one of the steps may stop writes for longer than `limit`. The time of a restart has no forecast.
+async fn require_downtime(
+    site: &Site,
+    snapshot: &Snapshot,
+    steps: &[Step],
+    limit: Option<Duration>,
+) -> Result<(), String> {
+    for step in steps.iter().filter(|_| limit.is_some()) {
+        match step {
+            Step::Switchover(_) => {
+                choose_candidate(site, snapshot, None, limit).await?;
+            }
+            Step::RestartStandby(name) if plan::indispensable_standby(snapshot) != Some(name) => {}
+            Step::RestartStandby(name) | Step::RestartLeader(name, _) => {
+                return Err(format!(
+                    "--max-downtime cannot be kept: writes would stop for the whole restart of {name}"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns `wanted`, or else the best standby, if it passes the tests of `switchover --dry-run`.
+async fn choose_candidate(
+    site: &Site,
+    snapshot: &Snapshot,
+    wanted: Option<&MemberName>,
+    limit: Option<Duration>,
+) -> Result<Member, String> {
+    let mut obstacle = "no suitable standby is synchronous".to_owned();
+    let mut candidates = plan::candidates(snapshot);
+    candidates.retain(|it| wanted.is_none_or(|name| *name == it.name));
+    for candidate in candidates {
+        let report = examine(
+            &site.remote,
+            &site.target,
+            &snapshot.cluster,
+            Some(&candidate.name),
+        )
+        .await;
+        match (report.require_downtime(limit), report.failover) {
+            (_, Failover::Fails(reason)) | (Err(reason), _) => obstacle = reason,
+            _ => return Ok(candidate.clone()),
+        }
+    }
+    Err(format!("a switchover would fail: {obstacle}"))
+}
+
 fn with_pending_restart(snapshot: &Snapshot) -> impl Iterator<Item = &MemberName> {
     let names = snapshot.statuses.keys();
     names.filter(|name| snapshot.status(name).is_ok_and(|it| it.has_pending_restart))
@@ -218,6 +278,7 @@ fn finish(context: &mut Context, site: &Site, snapshot: &Snapshot) -> Result<(),
 struct Rolling<'a> {
     site: &'a Site,
     plan: Plan,
+    max_downtime: Option<Duration>,
     timeout: Duration,
     progress: ErrorStream,
     overrides: Overrides<'a>,
@@ -294,25 +355,17 @@ impl Rolling<'_> {
             if snapshot.leader()?.0.name != *leader {
                 return Ok(None);
             }
-            let mut obstacle = "no suitable standby is synchronous".to_owned();
-            let mut candidates = plan::candidates(&snapshot);
-            candidates.retain(|it| wanted.is_none_or(|name| *name == it.name));
-            for candidate in candidates {
-                let report = examine(remote, target, &snapshot.cluster, Some(&candidate.name));
-                match report.await.failover {
-                    Failover::Works { .. } => {
-                        return Ok(Some((snapshot.cluster.clone(), candidate.clone())));
-                    }
-                    Failover::Fails(reason) => obstacle = reason,
-                }
-            }
-            Err(format!("a switchover would fail: {obstacle}"))
+            let candidate =
+                choose_candidate(self.site, &snapshot, wanted, self.max_downtime).await?;
+            Ok(Some((snapshot.cluster, candidate)))
         });
         if let Some((cluster, candidate)) = choice.await? {
-            report(
-                &self.progress,
-                switchover::confirmation(switchover::switch_to(remote, &cluster, candidate).await)?,
-            );
+            let plan = switchover::Plan::switch_to(&cluster, candidate, self.max_downtime);
+            let progress = |text: &str| report(&self.progress, text);
+            let timeout = tokio::time::sleep(self.timeout);
+            let outcome =
+                switchover::request(remote, target, &cluster, &plan, progress, timeout).await;
+            progress(&switchover::confirmation(outcome)?);
         }
         Ok(())
     }

@@ -229,7 +229,12 @@ pub(super) fn candidates(snapshot: &Snapshot) -> Vec<&Member> {
             && (is_asynchronous || snapshot.cluster.sync.has_standby(&it.name))
     };
     let mut candidates: Vec<_> = snapshot.standbys().filter(may_lead).collect();
-    candidates.sort_by_key(|it| std::cmp::Reverse(it.data.tags.failover_priority()));
+    candidates.sort_by_key(|it| {
+        (
+            std::cmp::Reverse(it.data.tags.failover_priority()),
+            it.data.has_replay_lag,
+        )
+    });
     candidates
 }
 
