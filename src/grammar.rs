@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, Args, Command, ValueHint, value_parser};
 use clap_complete::Shell;
 use primacy_agent::AgentArgs;
 use primacy_auxiliary::Program as Auxiliary;
-use primacy_ctl::Program;
+use primacy_ctl::{Program, with_commands_by_task, with_guide};
 use primacy_demo::DemoArgs;
 
 pub(crate) const PRIMACY: &str = "primacy";
@@ -35,7 +35,7 @@ pub(crate) fn of(name: &str) -> Option<Command> {
 }
 
 pub(crate) fn primacy() -> Command {
-    Command::new(PRIMACY)
+    let program = Command::new(PRIMACY)
         .about("High availability for PostgreSQL")
         .version(env!("CARGO_PKG_VERSION"))
         .disable_help_subcommand(true)
@@ -48,7 +48,8 @@ pub(crate) fn primacy() -> Command {
         .subcommands(primacy_ctl::subcommands(Program::Primacy, |_| true))
         .subcommand(explain())
         .subcommand(completions())
-        .subcommand(man())
+        .subcommand(man());
+    with_commands_by_task(program.mut_subcommands(with_guide))
 }
 
 /// Returns the command and its arguments, without the options before it that select the configuration.
@@ -156,6 +157,20 @@ mod tests {
     fn command_lines_are_sound() {
         for name in names() {
             of(name).unwrap().debug_assert();
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_a_group_and_has_an_example() {
+        let help = primacy().render_help().to_string();
+        for command in primacy().get_subcommands_mut() {
+            let name = command.get_name().to_owned();
+            assert!(help.contains(&format!("\n  {name} ")), "{name}: {help}");
+            let own = command.render_help().to_string();
+            assert!(
+                own.contains(&format!("Examples:\n  primacy {name}")),
+                "{own}"
+            );
         }
     }
 

@@ -81,6 +81,15 @@ fn primacy(arguments: Vec<OsString>) -> ExitCode {
         "explain" => explain(rest()),
         "completions" => completions(rest()),
         "man" => man(rest()),
+        "help"
+            if let [_, command, action @ ..] = &arguments[..]
+                && command
+                    .to_str()
+                    .is_some_and(|it| it != "fence" && !it.starts_with('-')) =>
+        {
+            // In any later place, `--help` could be the value of an option, and the command would run.
+            primacy([&[command.clone(), "--help".into()], action].concat())
+        }
         "help" | "--help" | "-h" => {
             let _ = grammar::primacy().print_help();
             ExitCode::SUCCESS
@@ -101,6 +110,12 @@ fn after_options(arguments: Vec<OsString>) -> ExitCode {
         "explain" | "completions" | "man" | "demo" | "help" => {
             primacy([vec![command.into()], rest].concat())
         }
+        "" if arguments
+            .last()
+            .is_some_and(|it| it == "--help" || it == "-h") =>
+        {
+            primacy(vec!["help".into()])
+        }
         // To ignore the option would start a server with another configuration.
         "agent" | "witness" | "router" => {
             eprintln!(
@@ -118,6 +133,10 @@ fn read(
     called: OsString,
     arguments: Vec<OsString>,
 ) -> Result<ArgMatches, ExitCode> {
+    let command = match command.get_name() {
+        PATRONI | RAFT_CONTROLLER => command,
+        _ => primacy_ctl::with_guide(command),
+    };
     let called_by_name = command.bin_name(called.to_string_lossy().into_owned());
     called_by_name
         .try_get_matches_from([called].into_iter().chain(arguments))

@@ -32,6 +32,14 @@ fn commands_page_is_current() {
             usage.trim_start_matches("Usage: ")
         );
         text += &option_table(command.get_arguments().filter(|it| !shared.contains(it)));
+        let guide = command.get_after_help().unwrap().to_string();
+        text += &format!(
+            "\n{}\n",
+            guide
+                .replace("Caution:", "**Caution:**")
+                .replace("Examples:", "Examples:\n")
+                .replace("\n  ", "\n    ")
+        );
     }
     assert_current("docs/reference/commands.md", &text);
 }

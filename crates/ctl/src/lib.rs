@@ -30,7 +30,10 @@ mod store;
 pub mod top;
 mod web;
 
-pub use cli::{Program, command, configuration_options, is_command, subcommands};
+pub use cli::{
+    Program, command, configuration_options, is_command, subcommands, with_commands_by_task,
+    with_guide,
+};
 pub use commands::run;
 pub use console::Console;
 pub use context::CommandEnvironment;

@@ -92,6 +92,7 @@ pub(super) fn with_help_of_action(command: Command, line: &[OsString]) -> Comman
     };
     command
         .about(action.about)
+        .after_help(super::help::guide_text(&action.words.join(" ")))
         .override_usage(format!(
             "primacy {} [OPTIONS]{}",
             action.words.join(" "),

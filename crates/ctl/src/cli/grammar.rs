@@ -186,7 +186,7 @@ pub(super) const ROLES: [&str; 6] = [
 ];
 
 /// The help layout, in the same order as patronictl's.
-const HELP: &str = "Usage: {usage}\n\n  {about}\n\nOptions:\n{options}\n";
+const HELP: &str = "Usage: {usage}\n\n  {about}\n\nOptions:\n{options}{after-help}\n";
 
 /// Returns whether this crate implements the command.
 pub fn is_command(name: &str) -> bool {
@@ -280,6 +280,10 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
             }
+        })
+        .map(|command| match program == Program::Primacy && wanted(command.get_name()) {
+            true => super::additions::extended(command),
+            false => command,
         })
         .collect()
 }

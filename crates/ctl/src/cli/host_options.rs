@@ -103,7 +103,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 value(
                     "clients",
                     "NETWORK",
-                    "The applications and routers, such as 10.0.0.0/24; may be repeated",
+                    "Network from which applications and routers may log in, such as 10.0.0.0/24. It is added to pg_hba.conf; may be repeated",
                 )
                 .required_unless_present("adopt")
                 .action(ArgAction::Append),
@@ -120,13 +120,13 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 value(
                     "api-port",
                     "PORT",
-                    "That of the REST API (default: 8008). Routers use the next one",
+                    "Port of the REST API (default: 8008). Routers serve health checks and metrics on this port + 1",
                 ),
-                value("store-port", "PORT", "That of the store (default: 2380)"),
+                value("store-port", "PORT", "Port of the store (default: 2380)"),
                 value(
                     "router-port",
                     "PORT",
-                    "That of routers (default: 5000). The next one is for reading",
+                    "Port of the routers (default: 5000). This port + 1 leads to the replicas",
                 ),
                 value(
                     "locale",

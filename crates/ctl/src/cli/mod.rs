@@ -1,7 +1,10 @@
 //! Command-line parsing. [`grammar`] defines the commands and options.
 
 mod actions;
+mod additions;
 mod grammar;
+mod guides;
+mod help;
 mod host_options;
 
 use std::ffi::OsString;
@@ -15,6 +18,7 @@ use crate::render::Format;
 
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
 use grammar::{ROLES, usage, without_subcommands};
+pub use help::{with_commands_by_task, with_guide};
 use itertools::Itertools;
 
 /// A parsed command line.
@@ -51,6 +55,13 @@ pub(crate) fn read(program: Program, arguments: Vec<OsString>) -> Result<Reading
             asked: false,
         });
     }
+    if program == Program::Primacy {
+        // The executable runs these commands itself. Here, they only serve as suggestions.
+        let others = help::guides()
+            .map(guides::Guide::command)
+            .filter(|it| !is_command(it));
+        command = command.subcommands(others.map(|it| clap::Command::new(it).hide(true)));
+    }
     // An option lacks its argument only at the end of the line.
     let last = arguments
         .last()
@@ -75,7 +86,7 @@ pub(crate) fn read(program: Program, arguments: Vec<OsString>) -> Result<Reading
             text: error.render().to_string(),
             asked: true,
         }),
-        Err(error) => Err(usage_failure(&error, &last.unwrap_or_default())),
+        Err(error) => Err(usage_failure(program, &error, &last.unwrap_or_default())),
     }
 }
 
@@ -90,7 +101,7 @@ fn as_written(word: &str) -> String {
     }
 }
 
-fn usage_failure(error: &clap::Error, last: &str) -> Failure {
+fn usage_failure(program: Program, error: &clap::Error, last: &str) -> Failure {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
         Some(ContextValue::Strings(texts)) => texts.first().cloned().unwrap_or_default(),
@@ -109,6 +120,9 @@ fn usage_failure(error: &clap::Error, last: &str) -> Failure {
             format!("No such option '{invalid}'.")
         }
         ErrorKind::UnknownArgument => format!("Got unexpected extra argument ({invalid})"),
+        ErrorKind::MissingRequiredArgument if invalid.starts_with('-') => {
+            format!("Missing option '{}'.", invalid.replace(['<', '>'], ""))
+        }
         ErrorKind::MissingRequiredArgument => {
             format!("Missing argument '{}'.", invalid.trim_matches(['<', '>']))
         }
@@ -129,6 +143,10 @@ fn usage_failure(error: &clap::Error, last: &str) -> Failure {
             .next()
             .unwrap_or_default()
             .into(),
+    };
+    let text = match help::suggestion(error).filter(|_| program == Program::Primacy) {
+        Some(suggestion) => format!("{text} {suggestion}"),
+        None => text,
     };
     // The parser names the command only in its usage text.
     let usage = match error.get(ContextKind::Usage) {
@@ -389,6 +407,49 @@ mod tests {
                 "                        {restart|switchover}"
             ]
         );
+    }
+
+    #[test]
+    fn only_primacy_suggests_what_was_meant() {
+        for (line, expected) in [
+            ("swichover", "Did you mean 'switchover'?"),
+            ("agnet", "Did you mean 'agent'?"),
+            ("list --fromat json", "Did you mean '--format'?"),
+            ("status", "`primacy check`"),
+            ("init shop", "Missing option '--address HOST'."),
+        ] {
+            let text = failure(Program::Primacy, line);
+            assert!(text.contains(expected), "{text}");
+            assert!(!failure(Program::Patronictl, line).contains(expected));
+        }
+    }
+
+    #[test]
+    fn every_command_and_action_has_examples_that_parse() {
+        for command in subcommands(Program::Primacy, |_| true) {
+            let name = command.get_name();
+            let actions = command
+                .get_arguments()
+                .filter(|it| it.get_id() == "ACTION")
+                .flat_map(clap::Arg::get_possible_values);
+            for words in actions
+                .map(|it| format!("{name} {}", it.get_name()))
+                .chain([name.into()])
+            {
+                let text = help::guide_text(&words);
+                let examples = text
+                    .lines()
+                    .filter_map(|it| it.strip_prefix("  primacy "))
+                    .collect_vec();
+                assert!(!examples.is_empty(), "guides.rs lacks `{words}`");
+                for example in examples {
+                    let line =
+                        shell_words::split(example.split(['|', '>']).next().unwrap()).unwrap();
+                    let result = read(Program::Primacy, line.into_iter().map_into().collect());
+                    assert!(result.is_ok(), "{example}: {result:?}");
+                }
+            }
+        }
     }
 
     #[test]
