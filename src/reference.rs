@@ -17,7 +17,8 @@ const END: &str = "<!-- End of the generated part. -->";
 
 #[test]
 fn commands_page_is_current() {
-    let shared = primacy_ctl::configuration_options();
+    let mut shared = primacy_ctl::configuration_options().to_vec();
+    shared.push(primacy_ctl::strict_option());
     let mut text = option_table(shared.iter());
     let mut primacy = grammar::primacy();
     primacy.build();

@@ -83,6 +83,10 @@ pub(crate) async fn choose_among(
             .iter()
             .filter(|name| !chosen.iter().any(|member| member.name == ***name))
         {
+            // `--role` skips the other members on purpose.
+            if purpose.ask || clusters.find(Some(name), None).is_none() {
+                context.fail_if_strict(format!("{name} was skipped"));
+            }
             context.warn(format!(
                 "{name} is skipped: it is not a member with the role {}",
                 purpose.role

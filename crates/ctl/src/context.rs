@@ -51,6 +51,10 @@ pub(crate) struct Context {
     pub(crate) tree: Map,
     origin: Origin,
     pub(crate) insecure: bool,
+    /// Exit code 0 means that the requested state holds.
+    pub(crate) is_strict: bool,
+    /// The reasons of [`Context::fail_if_strict`].
+    pub(crate) shortfalls: Vec<String>,
 }
 
 /// Where the configuration comes from.
@@ -123,7 +127,14 @@ impl Context {
             url,
         };
         let tree = origin.read(&variables, &mut console)?;
+        let is_strict = program == Program::Primacy
+            && (options.is_set("strict-exit-codes")
+                || global.get_flag("strict-exit-codes")
+                || ClientConfig::from_local(&tree.clone().into())
+                    .is_ok_and(|it| it.ctl.strict_exit_codes));
         Ok(Context {
+            is_strict,
+            shortfalls: Vec::new(),
             origin,
             program,
             options,
@@ -133,6 +144,22 @@ impl Context {
             tree,
             insecure,
         })
+    }
+
+    /// Records a failure after which `patronictl` continues, and exits with 0. A strict command also continues, but exits with 1.
+    pub(crate) fn fail_if_strict(&mut self, reason: impl Into<String>) {
+        let reason = reason.into();
+        if self.is_strict && !self.shortfalls.contains(&reason) {
+            self.shortfalls.push(reason);
+        }
+    }
+
+    /// Returns the advice for a command of `primacy` that needs a configuration, and has found none.
+    pub(crate) fn missing_configuration(&self) -> Option<String> {
+        (self.origin.uses_packaged && self.origin.file.is_none() && self.tree.is_empty()).then(|| format!(
+            "this host has no configuration in {PACKAGED_FILE}. Run the command on a member, or name a file with -c. \
+             `primacy init` creates a cluster, and `primacy demo` runs one to try"
+        ))
     }
 
     /// Reads the configuration again.
@@ -292,7 +319,11 @@ impl Context {
 
     /// Asks for confirmation, unless `--force` is given.
     pub(crate) async fn confirmed(&mut self, question: &str) -> Result<bool, Failure> {
-        Ok(self.options.is_set("force") || self.console.confirm(question).await?)
+        let is_confirmed = self.options.is_set("force") || self.console.confirm(question).await?;
+        if !is_confirmed {
+            self.fail_if_strict("the change was not confirmed");
+        }
+        Ok(is_confirmed)
     }
 }
 

@@ -31,8 +31,8 @@ pub mod top;
 mod web;
 
 pub use cli::{
-    Program, command, configuration_options, is_command, subcommands, with_commands_by_task,
-    with_guide,
+    Program, command, configuration_options, is_command, strict_option, subcommands,
+    with_commands_by_task, with_guide,
 };
 pub use commands::run;
 pub use console::Console;

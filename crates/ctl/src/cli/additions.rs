@@ -1,7 +1,8 @@
 //! What `primacy` adds to the grammar that it shares with `patronictl`.
 
-use clap::Command;
+use clap::{Arg, Command};
 
+use super::grammar::flag;
 use super::help::with_guide;
 
 /// Replaces the descriptions of Patroni that only repeat the command's name.
@@ -21,9 +22,19 @@ fn about(command: &str) -> Option<&'static str> {
     })
 }
 
+/// Returns the option that every operator command accepts, before or after its name.
+pub fn strict_option() -> Arg {
+    flag(
+        "strict-exit-codes",
+        "Exit with 0 only if the requested state holds, as with ctl.strict_exit_codes",
+    )
+}
+
 pub(super) fn extended(mut command: Command) -> Command {
     if let Some(text) = about(command.get_name()) {
         command = command.about(text);
     }
-    with_guide(command).mut_arg("help", |it| it.short('h'))
+    with_guide(command)
+        .arg(strict_option())
+        .mut_arg("help", |it| it.short('h'))
 }

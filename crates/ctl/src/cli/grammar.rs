@@ -210,6 +210,7 @@ pub(super) fn without_subcommands(program: Program) -> Command {
         .subcommand_value_name("COMMAND")
         .about("Manage a cluster of PostgreSQL servers")
         .args(configuration_options())
+        .args((program == Program::Primacy).then(super::strict_option))
         .arg(help_option())
 }
 

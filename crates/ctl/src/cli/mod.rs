@@ -16,6 +16,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::Failure;
 use crate::render::Format;
 
+pub use additions::strict_option;
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
 use grammar::{ROLES, usage, without_subcommands};
 pub use help::{with_commands_by_task, with_guide};

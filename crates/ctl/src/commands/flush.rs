@@ -51,7 +51,13 @@ async fn restarts(
                     "Success: flush scheduled restart for member {}",
                     member.name
                 ),
-                Err(line) => line,
+                Err(line) => {
+                    context.fail_if_strict(format!(
+                        "the restart of {} may still be scheduled",
+                        member.name
+                    ));
+                    line
+                }
             },
         };
         context.print(&line)?;
@@ -83,6 +89,7 @@ async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failur
     };
     let remote = context.connect()?;
     let cluster = remote.read(&target).await?;
+    super::strict::require_cluster(context, &target, &cluster);
     let Some(request) = cluster.cancellable_switchover() else {
         return context.print("No pending scheduled switchover");
     };

@@ -33,7 +33,12 @@ pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failu
         scopes.extend(context.configured_scope().map(str::to_owned));
     }
     if scopes.is_empty() {
-        context.warn("Listing members: No cluster names were provided");
+        let text = (context.missing_configuration())
+            .unwrap_or("Listing members: No cluster names were provided".into());
+        if context.is_strict {
+            return Err(Failure::Refused(text));
+        }
+        context.warn(text);
         return Ok(());
     }
     let remote = context.connect()?;
@@ -67,6 +72,7 @@ async fn show(
 ) -> Result<(), Failure> {
     let extended = context.options.is_set("extended");
     let mut clusters = Clusters::read(context, remote, target).await?;
+    super::strict::require_cluster(context, target, clusters.main());
     let (verdict, problems) = (clusters.main().verdict().cloned(), clusters.problems());
     if let Some(site) = context.options.text("site") {
         clusters.retain_members(|it| it.data.site.as_deref() == Some(site));

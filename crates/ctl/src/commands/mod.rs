@@ -17,6 +17,7 @@ mod sessions;
 mod show_config;
 mod standby_cluster;
 mod store;
+mod strict;
 mod switchover;
 mod top;
 mod version;
@@ -39,7 +40,7 @@ use crate::{CommandEnvironment, Failure, Program};
 
 /// Runs a command line. `arguments` excludes the program name.
 ///
-/// Exit codes: 0 for success, even if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check`, `drill`,
+/// Exit codes: 0 for success, and unless they are strict also if members refused; 1 if the command failed or was aborted; 2 for a usage error. `check`, `drill`,
 /// and `upgrade` have their own codes.
 pub fn run(
     program: Program,
@@ -135,8 +136,27 @@ async fn carry_out(
     parsed: Parsed,
     surroundings: CommandEnvironment,
 ) -> Result<(), Failure> {
-    let mut context = Context::new(program, parsed, surroundings)?;
-    let context = &mut context;
+    let is_check = command == "check"
+        || program == Program::Primacy
+            && command == "switchover"
+            && parsed.options.is_set("dry-run");
+    let mut context =
+        Context::new(program, parsed, surroundings).map_err(|failure| match is_check {
+            true => Failure::Untested(failure.to_string()),
+            false => failure,
+        })?;
+    let advice = context.missing_configuration();
+    match (dispatch(&mut context, command).await, advice) {
+        (Err(Failure::Refused(_)), Some(advice)) => Err(Failure::Refused(advice)),
+        (Err(Failure::Untested(_)), Some(advice)) => Err(Failure::Untested(advice)),
+        (Ok(()), _) if !context.shortfalls.is_empty() => {
+            Err(Failure::Refused(context.shortfalls.join("; ")))
+        }
+        (result, _) => result,
+    }
+}
+
+async fn dispatch(context: &mut Context, command: &str) -> Result<(), Failure> {
     for warning in context.options.ignored() {
         context.warn(warning);
     }

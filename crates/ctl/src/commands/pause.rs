@@ -1,10 +1,12 @@
 use primacy_client::long_operation::pause_advice;
+use primacy_client::operations::Status;
 use primacy_client::operations::claim;
 use primacy_client::operations::pause::require_resumable;
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationState};
 
+use super::strict;
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -18,6 +20,11 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     }
     let cluster = remote.read(&target).await?;
     match (global_config(&cluster).pause, pause) {
+        (is_paused, _) if is_paused == pause && context.is_strict && cluster.config.is_some() => {
+            strict::require_applied(context, &remote, &target, pause).await?;
+            let state = if pause { "already" } else { "not" };
+            return context.print(format!("Cluster is {state} paused. Nothing changed."));
+        }
         (true, true) => refuse!("Cluster is already paused"),
         (false, false) => refuse!("Cluster is not paused"),
         _ => {}
@@ -30,8 +37,10 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
             .map_err(Failure::Refused)?;
     }
     let wait = context.options.is_set("wait");
-    set(context, &remote, &target, &cluster, pause, wait).await?;
-    Ok(())
+    if set(context, &remote, &target, &cluster, pause, wait).await? != Status::Done {
+        context.fail_if_strict("no member has confirmed the change");
+    }
+    strict::require_applied(context, &remote, &target, pause).await
 }
 
 async fn abandon(
@@ -44,6 +53,7 @@ async fn abandon(
     let cluster = remote.read(target).await?;
     if global_config(&cluster).pause {
         let advice = pause_advice(&cluster);
+        context.fail_if_strict("the cluster is still paused");
         return context.print(format!(
             "The operation is abandoned, but the pause has another cause. {advice}."
         ));

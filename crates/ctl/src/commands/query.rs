@@ -73,6 +73,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
                 vec![[timestamp(), message].map(Value::String).to_vec()],
             ),
         };
+        if columns.is_none() {
+            context.fail_if_strict("the query has failed");
+        }
         let text = write_result(columns.as_deref(), &rows, format, &delimiter);
         context.console.write_raw(&text)?;
         let Some(period) = period else {

@@ -38,6 +38,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     let members = choose(context, &target, &clusters, purpose).await?;
     if members.is_empty() {
+        context.fail_if_strict("name the member to reinitialize");
         return Ok(());
     }
     confirm(context, "reinitialize", &members).await?;
@@ -52,7 +53,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             Reply::Accepted if wait => {
                 waiting.push((member.clone(), before.unwrap_or_default()));
             }
-            Reply::Accepted | Reply::Refused => {}
+            Reply::Accepted => {}
+            Reply::Refused => {
+                context.fail_if_strict(format!("{} has refused to reinitialize", member.name))
+            }
             Reply::None => silent.push(&member.name),
         }
     }
@@ -178,6 +182,12 @@ async fn wait_for(
                         continue;
                     }
                     refuse!("{failure}");
+                }
+                if !*seen && !replaced {
+                    context.fail_if_strict(format!(
+                        "{} has shown no new copy. `primacy why` has the reason",
+                        member.name
+                    ));
                 }
                 context.print(format!("Reinitialize is completed on: {}", member.name))?;
                 waiting.retain(|(other, _)| other.name != member.name);

@@ -29,6 +29,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
                 "Reload request received for member {name} and will be processed within {loop_wait} seconds"
             ),
             Ok(answer) => {
+                context.fail_if_strict(format!("{name} has refused the reload"));
                 format!(
                     "Failed: reload for member {name}, status code={}, ({})",
                     answer.status, answer.body

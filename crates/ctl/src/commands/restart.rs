@@ -1,6 +1,6 @@
 use jiff::Zoned;
 use primacy_client::members::names;
-use primacy_client::operations;
+use primacy_client::operations::{self, Status};
 use primacy_client::{Remote, global_config};
 use primacy_model::{Member, Role, parse_server_version};
 
@@ -17,6 +17,9 @@ use crate::error::refuse;
 use crate::procedures::planned::rolling;
 use crate::procedures::restart::Printed;
 use crate::schedule::{iso_8601, parse, suggestion};
+
+/// The response of a member that needs no restart, according to `--pending` or `--pg-version`.
+const NOT_NEEDED: &str = "restart conditions are not satisfied";
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     rolling::validate(&context.options)?;
@@ -154,10 +157,11 @@ async fn restart(
     if moved && let Err(line) = discard_restart(remote, member).await {
         context.print(&line)?;
     }
-    Ok(Printed::of(
-        &member.name,
-        operations::restart(remote, member, body).await,
-    ))
+    let answer = operations::restart(remote, member, body).await;
+    if !matches!(answer.status, Status::Done | Status::Requested) && answer.text != NOT_NEEDED {
+        context.fail_if_strict(format!("{} has not confirmed the restart", member.name));
+    }
+    Ok(Printed::of(&member.name, answer))
 }
 
 #[cfg(test)]

@@ -12,6 +12,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             &Value::Object(config.value),
             yaml::KeyOrder::Sorted,
         )),
-        None => Ok(()),
+        None => {
+            context.fail_if_strict(format!("the store has no settings of {}", target.scope));
+            Ok(())
+        }
     }
 }

@@ -10,7 +10,7 @@ use primacy_config::SynchronousMode;
 use primacy_dcs::{Expected, Host, Majority};
 use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
 
-use super::sessions;
+use super::{sessions, strict};
 use crate::clusters::Clusters;
 use crate::console::ErrorStream;
 use crate::context::Context;
@@ -48,6 +48,9 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         Clusters::One(cluster) => *cluster,
         Clusters::Groups(_) => remote.read(&target).await?,
     };
+    if let Some(name) = strict::leading_candidate(context, &cluster) {
+        return context.print(format!("{name} is already the leader. Nothing changed."));
+    }
 
     let has_routers = kind == Kind::Switchover
         && context.program == Program::Primacy
@@ -89,6 +92,8 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
                 if !offer(context, &cluster, name).await? {
                     return Ok(());
                 }
+                // The second attempt decides.
+                context.shortfalls.clear();
             }
             let signal = termination()?;
             context.console.set_terminal_in_use(true);
@@ -122,7 +127,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             None => {}
         }
     }
-    Ok(())
+    strict::require_new_leader(context, &remote, &target, &plan).await
 }
 
 /// Refuses a switchover whose forecast exceeds `--max-downtime`.
@@ -477,6 +482,7 @@ async fn finish(
         "failed"
     };
     context.print(format!("{action} {outcome}, details: {status}, {body}"))?;
+    context.fail_if_strict(format!("{} {outcome}", kind.verb()));
     if context.program == Program::Primacy && body.contains("sync_standby") {
         let standbys = remote.read(target).await?.sync.standbys;
         let names: Vec<&str> = standbys.iter().map(|it| it.as_str()).collect();

@@ -10,6 +10,6 @@ pub(crate) mod planned;
 pub(crate) mod restart;
 pub(crate) mod restore;
 pub(crate) mod setup;
-mod steps;
+pub(crate) mod steps;
 pub(crate) mod upgrade;
 mod voters;

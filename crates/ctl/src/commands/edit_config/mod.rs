@@ -63,6 +63,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         context.warn(warning);
     }
     if edited.input_used && !context.options.is_set("force") {
+        context.fail_if_strict("the change was not confirmed");
         return context.print("Use --force option to apply changes");
     }
     if !context.confirmed("Apply these changes?").await? {

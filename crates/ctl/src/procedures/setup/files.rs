@@ -72,6 +72,9 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
     if let Some(site) = &record.site {
         tree["site"] = json!(site);
     }
+    if cluster.strict_exit_codes {
+        tree["ctl"]["strict_exit_codes"] = json!(true);
+    }
     if *role == Role::Router {
         let listen = |port| endpoint(if layout.root.is_some() { address } else { "*" }, port);
         tree["router"] = json!({

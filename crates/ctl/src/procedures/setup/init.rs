@@ -165,6 +165,7 @@ pub(super) fn blueprint(options: &Options, own_port: Option<u16>) -> Result<Blue
         router_port: port("router-port", 5000)?,
         locales: Vec::from_iter((!options.is_set("restore")).then(|| locale(options).into())),
         listens_locally: true,
+        strict_exit_codes: true,
         adoption: None,
     };
     // Routers on hosts of their own may have the port that applications already use.
@@ -231,6 +232,7 @@ fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Resul
         .cluster
         .adoption
         .clone_from(&known.invitation.cluster.adoption);
+    requested.invitation.cluster.strict_exit_codes = known.invitation.cluster.strict_exit_codes;
     // An earlier release has chosen neither.
     if !known.invitation.cluster.listens_locally {
         requested.invitation.cluster.listens_locally = false;

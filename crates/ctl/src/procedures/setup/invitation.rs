@@ -51,6 +51,9 @@ pub(super) struct Blueprint {
     /// Members also listen on the loopback.
     #[serde(default)]
     pub(super) listens_locally: bool,
+    /// Hosts get `ctl.strict_exit_codes`. The scripts of an older cluster may depend on Patroni's exit codes.
+    #[serde(default)]
+    pub(super) strict_exit_codes: bool,
     /// Set if the first member had clients before.
     pub(super) adoption: Option<Inheritance>,
 }
