@@ -3,6 +3,7 @@
 use primacy_config::settings;
 use primacy_ha::Rule;
 use primacy_model::ProblemKind;
+use serde_json::{Value, json};
 
 /// Width of the printed text, in characters.
 const WIDTH: usize = 100;
@@ -64,6 +65,21 @@ pub(crate) fn explain(name: &str) -> Result<String, String> {
             "nothing is called `{name}`; did you mean {}? `primacy explain` lists all rules",
             similar(name).join(" or ")
         )
+    })
+}
+
+/// Returns the explanation of one name, or else of all rules, as data.
+pub(crate) fn json(name: Option<&str>) -> Result<Value, String> {
+    let of_rule = |it: &Rule| json!({"kind": "rule", "id": it.id(), "text": it.condition(), "reason": it.reason(), "remedy": it.remedy()});
+    let Some(name) = name.map(|it| it.trim_matches(['[', ']'])) else {
+        return Ok(Rule::ALL.iter().map(of_rule).collect());
+    };
+    Ok(match (Rule::find(name), ProblemKind::find(name)) {
+        (Some(rule), _) => of_rule(&rule),
+        (_, Some(it)) => {
+            json!({"kind": "problem", "id": it.id(), "text": it.meaning(), "severity": it.severity().to_string(), "remedy": it.remedy()})
+        }
+        _ => json!({"kind": "setting", "id": name, "text": explain(name)?}),
     })
 }
 

@@ -120,6 +120,7 @@ pub(crate) fn explain() -> Command {
             Arg::new("NAME")
                 .help("Key of a setting (ttl), id of a problem (archive.fails), or id of a rule (race.lag). Without it, list all rules"),
         )
+        .arg(Arg::new("format").long("format").short('f').value_name("FORMAT").value_parser(["pretty", "json"]).help("Output format"))
 }
 
 pub(crate) fn completions() -> Command {

@@ -266,7 +266,11 @@ fn explain(arguments: Vec<OsString>) -> ExitCode {
         Ok(matches) => matches,
         Err(code) => return code,
     };
+    let is_json = matches
+        .get_one::<String>("format")
+        .is_some_and(|it| it == "json");
     let explanation = match matches.get_one::<String>("NAME") {
+        name if is_json => explain::json(name.map(String::as_str)).map(|it| format!("{it}\n")),
         Some(name) => explain::explain(name),
         None => Ok(explain::list()),
     };

@@ -21,6 +21,27 @@ pub(crate) struct Purpose<'a> {
     pub(crate) ask: bool,
 }
 
+/// Returns whether the first argument names a member of the configured cluster. A cluster with that name takes precedence.
+pub(crate) async fn begins_with_member(context: &Context) -> Result<bool, Failure> {
+    let named = context.target()?;
+    let Some(scope) = context.configured_scope().filter(|it| *it != named.scope) else {
+        return Ok(false);
+    };
+    let remote = context.connect()?;
+    let other = Clusters::read(context, &remote, &named).await?;
+    if other.main().config.is_some() || !other.of_role(RoleFilter::Any).is_empty() {
+        return Ok(false);
+    }
+    let own = Target {
+        scope: scope.to_owned(),
+        group: named.group,
+    };
+    Ok(Clusters::read(context, &remote, &own)
+        .await?
+        .find(Some(&named.scope), None)
+        .is_some())
+}
+
 /// Asks whether to act on these members.
 pub(crate) async fn confirm(
     context: &mut Context,

@@ -41,6 +41,31 @@ pub(crate) fn set_parameter(config: &mut Map, assignment: &str) -> Result<(), Fa
     assign(config, &[PARAMETERS[0], PARAMETERS[1], name], value)
 }
 
+/// Applies `PATH=LINE` to a list that lacks the line. The list must exist: a new `pg_hba` with one line would replace the members' files.
+pub(crate) fn append(config: &mut Map, assignment: &str) -> Result<(), Failure> {
+    let Some((path, line)) = assignment
+        .split_once('=')
+        .filter(|it| !it.1.trim().is_empty())
+    else {
+        refuse!(
+            "--append needs KEY=LINE, such as 'postgresql.pg_hba=hostssl all all 10.0.1.0/24 scram-sha-256'"
+        );
+    };
+    let mut keys = path.split('.');
+    let top = keys.next().and_then(|key| config.get_mut(key));
+    let Some(Value::Array(list)) =
+        top.and_then(|top| keys.try_fold(top, |it, key| it.get_mut(key)))
+    else {
+        refuse!(
+            "the cluster's settings have no list {path}. Set the whole list with --set or --apply"
+        );
+    };
+    if !list.iter().any(|it| it == line) {
+        list.push(line.into());
+    }
+    Ok(())
+}
+
 fn parse(assignment: &str) -> Result<(&str, Value), Failure> {
     let (path, text) = assignment
         .split_once('=')

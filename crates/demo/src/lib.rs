@@ -61,6 +61,9 @@ pub struct DemoArgs {
     /// Print the report as one JSON object
     #[arg(long, requires = "scenario")]
     pub json: bool,
+    /// Format of the report
+    #[arg(long, short, requires = "scenario", value_parser = ["pretty", "json"])]
+    pub format: Option<String>,
     /// Report all events of a fault, not only the main ones
     #[arg(long)]
     pub verbose: bool,
@@ -83,7 +86,8 @@ pub fn run(args: DemoArgs) -> Pin<Box<dyn Future<Output = anyhow::Result<ExitCod
     Box::pin(run_demo(args))
 }
 
-async fn run_demo(args: DemoArgs) -> anyhow::Result<ExitCode> {
+async fn run_demo(mut args: DemoArgs) -> anyhow::Result<ExitCode> {
+    args.json |= args.format.as_deref() == Some("json");
     if let Some(directory) = &args.clean_up {
         cleanup::wait_and_clean_up(directory, args.keep)?;
         return Ok(ExitCode::SUCCESS);

@@ -1,9 +1,16 @@
 //! What `primacy` adds to the grammar that it shares with `patronictl`.
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 
-use super::grammar::flag;
+use super::grammar::{choice, flag, option};
 use super::help::with_guide;
+
+/// The formats of an output that is not a table.
+pub(super) const DOCUMENT_FORMATS: [&str; 2] = ["pretty", "json"];
+
+/// These commands accept a member's name in place of the cluster's.
+pub(crate) const MEMBER_COMMANDS: [&str; 3] = ["reinit", "reload", "restart"];
+pub(super) const MEMBER_USAGE: &str = "[OPTIONS] [CLUSTER_NAME] [MEMBER_NAMES]...";
 
 /// Replaces the descriptions of Patroni that only repeat the command's name.
 fn about(command: &str) -> Option<&'static str> {
@@ -30,11 +37,65 @@ pub fn strict_option() -> Arg {
     )
 }
 
+fn options(command: &str) -> Vec<Arg> {
+    let format = |help| {
+        choice(
+            option("format", Some('f'), help).value_name("FORMAT"),
+            &DOCUMENT_FORMATS,
+        )
+    };
+    match command {
+        "check" | "drill" | "dsn" | "show-config" | "topology" | "version" => {
+            vec![format("Output format")]
+        }
+        "switchover" => vec![format("With --dry-run: output format").requires("dry-run")],
+        "edit-config" => vec![
+            option(
+                "append",
+                None,
+                "Add a line to a list that lacks it, such as postgresql.pg_hba; may be repeated",
+            )
+            .value_name("KEY=LINE")
+            .action(ArgAction::Append),
+            flag(
+                "dry-run",
+                "Validate and show the change, and do not apply it",
+            ),
+        ],
+        "failover" => vec![
+            option("site", None, "Accept only a candidate in this site"),
+            flag(
+                "dry-run",
+                "Show what the failover would lose, and change nothing",
+            ),
+        ],
+        "reinit" => vec![flag(
+            "dry-run",
+            "Name the members whose data would be deleted, and change nothing",
+        )],
+        _ => Vec::new(),
+    }
+}
+
 pub(super) fn extended(mut command: Command) -> Command {
-    if let Some(text) = about(command.get_name()) {
+    let name = command.get_name().to_owned();
+    if MEMBER_COMMANDS.contains(&name.as_str()) {
+        command = command
+            .override_usage(format!("primacy {name} {MEMBER_USAGE}"))
+            .mut_args(|it| match it.get_id().as_str() {
+                // An empty variable in `restart $member --force` must not restart the primary.
+                "CLUSTER_NAME" if name == "restart" => it
+                    .required(false)
+                    .required_unless_present_any(["rolling", "role"]),
+                "CLUSTER_NAME" => it.required(false),
+                _ => it,
+            });
+    }
+    if let Some(text) = about(&name) {
         command = command.about(text);
     }
     with_guide(command)
+        .args(options(&name))
         .arg(strict_option())
-        .mut_arg("help", |it| it.short('h'))
+        .mut_arg("help", |it| it.short('h').display_order(usize::MAX))
 }

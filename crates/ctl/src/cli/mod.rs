@@ -16,6 +16,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::Failure;
 use crate::render::Format;
 
+pub(crate) use additions::MEMBER_COMMANDS;
 pub use additions::strict_option;
 pub use grammar::{Program, command, configuration_options, is_command, subcommands};
 use grammar::{ROLES, usage, without_subcommands};
@@ -75,6 +76,7 @@ pub(crate) fn read(program: Program, arguments: Vec<OsString>) -> Result<Reading
                 options: Options {
                     command: command.clone(),
                     matches,
+                    begins_with_member: false,
                 },
                 command,
             }))),
@@ -163,7 +165,10 @@ fn usage_failure(program: Program, error: &clap::Error, last: &str) -> Failure {
 
 /// The text of a usage error on stderr.
 pub(crate) fn usage_text(program: Program, command: Option<&str>, text: &str) -> String {
-    let (path, arguments) = usage(program, command);
+    let (path, mut arguments) = usage(program, command);
+    if program == Program::Primacy && command.is_some_and(|it| MEMBER_COMMANDS.contains(&it)) {
+        arguments = additions::MEMBER_USAGE;
+    }
     let usage = wrap(&format!("Usage: {path} "), arguments);
     format!("{usage}\nTry '{path} --help' for help.\n\nError: {text}\n")
 }
@@ -199,6 +204,8 @@ fn is_option(name: &str) -> bool {
 pub(crate) struct Options {
     command: String,
     matches: ArgMatches,
+    /// The word in the place of the cluster's name is the name of a member.
+    pub(crate) begins_with_member: bool,
 }
 
 impl Options {
@@ -213,9 +220,11 @@ impl Options {
 
     /// All texts of an option or argument that may be repeated.
     pub(crate) fn texts(&self, name: &str) -> Vec<String> {
-        self.matches
-            .try_get_many::<String>(name)
+        let first = (self.begins_with_member && name == "MEMBER_NAMES").then_some("CLUSTER_NAME");
+        first
             .into_iter()
+            .chain([name])
+            .flat_map(|it| self.matches.try_get_many::<String>(it))
             .flatten()
             .flatten()
             .cloned()
@@ -238,6 +247,7 @@ impl Options {
 
     pub(crate) fn cluster(&self) -> Option<&str> {
         self.text("CLUSTER_NAME")
+            .filter(|_| !self.begins_with_member)
     }
 
     pub(crate) fn group(&self) -> Result<Option<u32>, Failure> {
@@ -255,6 +265,17 @@ impl Options {
         let text = self.text("format").unwrap_or("pretty");
         Format::parse(text)
             .ok_or_else(|| self.not_one_of("'--format' / '-f'", text, &Format::NAMES))
+    }
+
+    /// Returns whether a command whose output is not a table prints JSON.
+    pub(crate) fn is_json(&self) -> Result<bool, Failure> {
+        match self.text("format") {
+            None | Some("pretty") => Ok(self.is_set("json")),
+            Some("json") => Ok(true),
+            Some(text) => {
+                Err(self.not_one_of("'--format' / '-f'", text, &additions::DOCUMENT_FORMATS))
+            }
+        }
     }
 
     /// The format of `query`, which has no short option, and another default.

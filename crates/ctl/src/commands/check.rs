@@ -76,7 +76,7 @@ fn untested(failure: Failure) -> Failure {
 }
 
 fn print(context: &mut Context, report: &Report) -> Result<(), Failure> {
-    let text = match context.options.is_set("json") {
+    let text = match context.options.is_json()? {
         true => format!("{}\n", report.json()),
         false => report.text(),
     };

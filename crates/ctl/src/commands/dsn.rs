@@ -1,4 +1,6 @@
 use primacy_client::members::address;
+use primacy_model::json_line;
+use serde_json::json;
 
 use crate::Failure;
 use crate::clusters::Clusters;
@@ -16,5 +18,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let member = clusters.find(name.as_deref(), role.as_deref());
     let member = member.ok_or_else(|| Failure::refused("Can not find a suitable member"))?;
     let connection = address(&member)?;
+    if context.options.is_json()? {
+        return context.print(json_line(
+            &json!({"member": member.name, "host": connection.host, "port": connection.port}),
+        ));
+    }
     context.print(format!("host={} port={}", connection.host, connection.port))
 }

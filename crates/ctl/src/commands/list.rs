@@ -24,6 +24,7 @@ const CLEAR: &str = "\u{1b}[2J\u{1b}[1;1H";
 pub(super) async fn run(context: &mut Context, shape: Shape) -> Result<(), Failure> {
     let style = match shape {
         Shape::Table => Style::List(context.options.format()?),
+        Shape::Tree if context.options.is_json()? => Style::List(Format::Json),
         Shape::Tree => Style::Topology,
     };
     let period = context.options.watch()?;

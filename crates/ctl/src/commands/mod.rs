@@ -33,7 +33,7 @@ use itertools::Itertools;
 use primacy_dcs::{Outcome, StoreError};
 use primacy_model::MemberName;
 
-use crate::cli::{Parsed, Reading, read, usage_text};
+use crate::cli::{MEMBER_COMMANDS, Parsed, Reading, read, usage_text};
 use crate::context::Context;
 use crate::procedures::{backup, drill, forget, planned, restore, setup, upgrade};
 use crate::{CommandEnvironment, Failure, Program};
@@ -159,6 +159,9 @@ async fn carry_out(
 async fn dispatch(context: &mut Context, command: &str) -> Result<(), Failure> {
     for warning in context.options.ignored() {
         context.warn(warning);
+    }
+    if context.program == Program::Primacy && MEMBER_COMMANDS.contains(&command) {
+        context.options.begins_with_member = crate::choice::begins_with_member(context).await?;
     }
     match command {
         "backup" => backup::run(context).await,

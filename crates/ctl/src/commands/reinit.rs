@@ -41,6 +41,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         context.fail_if_strict("name the member to reinitialize");
         return Ok(());
     }
+    if context.options.is_set("dry-run") {
+        return context.print(format!(
+            "The command would delete the data of {}, and copy it again. Nothing was changed.",
+            names(&members)
+        ));
+    }
     confirm(context, "reinitialize", &members).await?;
     let (mut waiting, mut silent) = (Vec::new(), Vec::new());
     for member in &members {

@@ -30,7 +30,7 @@ const VOTERS_TIMEOUT: Duration = Duration::from_millis(750);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
-    if context.options.is_set("dry-run") {
+    if kind == Kind::Switchover && context.options.is_set("dry-run") {
         return super::check::dry_run(context).await;
     }
     let mut target = context.target()?;
@@ -50,6 +50,9 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     };
     if let Some(name) = strict::leading_candidate(context, &cluster) {
         return context.print(format!("{name} is already the leader. Nothing changed."));
+    }
+    if context.options.is_set("dry-run") {
+        return describe_failover(context, &remote, &target, &cluster).await;
     }
 
     let has_routers = kind == Kind::Switchover
@@ -173,6 +176,32 @@ async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String>
     })
 }
 
+/// `failover --dry-run`.
+async fn describe_failover(
+    context: &mut Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+) -> Result<(), Failure> {
+    if let Some(candidate) =
+        choose_candidate(context, &target.scope, cluster, Kind::Failover).await?
+    {
+        let demoting = cluster.leader_name().map(|it| format!("demote {it}, and "));
+        context.print(format!(
+            "The command would ask the cluster to {}promote {}.",
+            demoting.unwrap_or_default(),
+            candidate.name
+        ))?;
+        match failover::loss(remote, cluster, &candidate).await {
+            Some(loss) => context.print(format!("Warning: {loss}"))?,
+            None => {
+                context.print("Commits that have not reached that member by then would be lost.")?
+            }
+        }
+    }
+    context.print("Nothing was changed.")
+}
+
 /// Asks whether the candidate should become synchronous. A script, which has `--force` or no further input, declines.
 async fn offer(
     context: &mut Context,
@@ -262,7 +291,11 @@ async fn plan(
     if kind == Kind::Switchover {
         choose_leader(context, target, cluster).await?;
     }
-    let site = requested_site(context, cluster)?;
+    let site = match kind {
+        Kind::Switchover => requested_site(context, cluster)?,
+        // As in Patroni, a failover needs a candidate, and `--site` only limits the choice.
+        Kind::Failover => None,
+    };
     let candidate = match site {
         Some(_) => None,
         None => choose_candidate(context, scope, cluster, kind).await?,
@@ -389,6 +422,8 @@ async fn choose_candidate(
         .iter()
         .filter(|member| !cluster.is_led_by(&member.name) && is_candidate(&member.data))
         .collect();
+    let site = context.options.text("site").map(str::to_owned);
+    candidates.retain(|it| site.is_none() || it.data.site == site);
     candidates.sort_by(|a, b| a.name.cmp(&b.name));
     if candidates.is_empty() {
         refuse!("No candidates found to {} to", kind.verb());
@@ -406,6 +441,13 @@ async fn choose_candidate(
     }
     if cluster.is_led_by(&named) {
         refuse!("Member {named} is already the leader of cluster {scope}");
+    }
+    if let Some(site) = site.filter(|site| {
+        cluster
+            .member(&named)
+            .is_some_and(|it| it.data.site.as_ref() != Some(site))
+    }) {
+        refuse!("Member {named} is not in site {site}");
     }
     match candidates.into_iter().find(|member| member.name == *named) {
         Some(member) => Ok(Some(member.clone())),

@@ -1,8 +1,8 @@
 use primacy_client::Remote;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::members::RoleFilter;
-use primacy_model::{Member, PATRONI_VERSION};
-use serde_json::Value;
+use primacy_model::{Member, PATRONI_VERSION, json_line};
+use serde_json::{Value, json};
 
 use crate::clusters::Clusters;
 use crate::context::Context;
@@ -20,29 +20,62 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     // Validate `--group` even if it is not used.
     context.options.group()?;
+    if context.options.is_json()? {
+        let members = of_members(context, false).await?;
+        return context.print(json_line(&json!({"primacy": env!("CARGO_PKG_VERSION"), "patroni": PATRONI_VERSION, "members": members})));
+    }
     context.print(&own)?;
+    of_members(context, true).await.map(drop)
+}
+
+/// Returns the versions of the named members. With `prints`, it also prints each response when it arrives.
+async fn of_members(context: &mut Context, prints: bool) -> Result<Vec<Value>, Failure> {
     if context.options.cluster().is_none() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let target = context.target()?;
     let names = context.options.texts("MEMBER_NAMES");
     let remote = context.connect()?;
-    let mut members = Clusters::read(context, &remote, &target)
-        .await?
-        .of_role(RoleFilter::Any);
-    members.retain(|member| member.data.api_url.is_some());
-    context.print("")?;
-    for member in members {
-        if names.is_empty() || names.iter().any(|name| member.name == **name) {
-            let version = of_member(&remote, &member).await;
-            let line = version.unwrap_or_else(|error| format!("failed to get version: {error}"));
-            context.print(format!("{}: {line}", member.name))?;
+    let clusters = Clusters::read(context, &remote, &target).await?;
+    super::strict::require_cluster(context, &target, clusters.main());
+    for name in names
+        .iter()
+        .filter(|it| clusters.find(Some(it), None).is_none())
+    {
+        context.fail_if_strict(format!("{name} is not a member"));
+    }
+    let mut members = clusters.of_role(RoleFilter::Any);
+    members.retain(|it| {
+        it.data.api_url.is_some()
+            && (names.is_empty() || names.iter().any(|name| it.name == **name))
+    });
+    if prints {
+        context.print("")?;
+    }
+    let mut versions = Vec::new();
+    for member in &members {
+        let name = &member.name;
+        let line = match of_member(&remote, member).await {
+            Ok((patroni, server)) => {
+                versions.push(json!({"member": name, "patroni": patroni, "postgresql": server}));
+                let server = server.map(|it| format!(" PostgreSQL {it}"));
+                format!("Patroni {patroni}{}", server.unwrap_or_default())
+            }
+            Err(error) => {
+                context.fail_if_strict(format!("{name} has not reported its version"));
+                versions.push(json!({"member": name, "error": error}));
+                format!("failed to get version: {error}")
+            }
+        };
+        if prints {
+            context.print(format!("{name}: {line}"))?;
         }
     }
-    Ok(())
+    Ok(versions)
 }
 
-async fn of_member(remote: &Remote, member: &Member) -> Result<String, String> {
+/// Returns the versions of Patroni and of PostgreSQL.
+async fn of_member(remote: &Remote, member: &Member) -> Result<(String, Option<String>), String> {
     let answer = remote.get(member, "", REQUEST_TIMEOUT).await?;
     let status: Value = serde_json::from_str(&answer.body)
         .map_err(|_| format!("the answer is not JSON (status code {})", answer.status))?;
@@ -52,10 +85,7 @@ async fn of_member(remote: &Remote, member: &Member) -> Result<String, String> {
         .and_then(Value::as_str);
     let patroni = patroni.ok_or("the answer has no version")?;
     let server = status.get("server_version").and_then(Value::as_u64);
-    Ok(match server {
-        Some(number) => format!("Patroni {patroni} PostgreSQL {}", server_version(number)),
-        None => format!("Patroni {patroni}"),
-    })
+    Ok((patroni.to_owned(), server.map(server_version)))
 }
 
 /// Two parts since version 10, three before.

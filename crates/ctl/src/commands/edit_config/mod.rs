@@ -36,7 +36,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     settings::refuse_during_upgrade(&cluster)?;
     let before = rendered(&stored.value);
-    let edited = if ["replace", "apply", "set", "pg"]
+    let edited = if ["replace", "apply", "set", "pg", "append"]
         .iter()
         .any(|option| given(context, option))
         || context.options.is_set("restrict-roles")
@@ -61,6 +61,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     }
     for warning in warnings {
         context.warn(warning);
+    }
+    if context.options.is_set("dry-run") {
+        return context.print("Nothing was changed.");
     }
     if edited.input_used && !context.options.is_set("force") {
         context.fail_if_strict("the change was not confirmed");
@@ -87,7 +90,7 @@ fn rendered(config: &Map) -> String {
     yaml::to_block(&Value::Object(config.clone()), yaml::KeyOrder::Sorted)
 }
 
-/// `--replace`, `--apply`, all `-s`, all `-p`, `--restrict-roles`, in that order.
+/// `--replace`, `--apply`, all `-s`, all `-p`, all `--append`, `--restrict-roles`, in that order.
 async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Failure> {
     let mut config = stored.clone();
     let mut input_used = false;
@@ -107,6 +110,9 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
     }
     for assignment in context.options.texts("pg") {
         config_change::set_parameter(&mut config, &assignment)?;
+    }
+    for assignment in context.options.texts("append") {
+        config_change::append(&mut config, &assignment)?;
     }
     if context.options.is_set("restrict-roles") {
         primacy_config::own_roles::restrict(&mut config);

@@ -49,7 +49,7 @@ impl DrillOptions {
             window: options.parsed("window", window_example, Window::parse)?,
             wait: options.is_set("wait"),
             report_directory: options.text("report").map(PathBuf::from),
-            json: options.is_set("json"),
+            json: options.is_json()?,
         };
         if drill.kill && drill.candidate.is_some() {
             return Err(options.invalid(
