@@ -64,6 +64,9 @@ mount -t tmpfs -o mode=1777 tmpfs /tmp
 [[ -e $1/boot_id ]] || rm -rf /var/lib/postgresql /var/log/postgresql/* /etc/postgresql/* /etc/primacy /etc/patroni
 cat /proc/sys/kernel/random/uuid > "$1/boot_id"
 mount --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
+# The hosts share this machine's memory, so `init --tune` must not take it all for one.
+sed '/^MemTotal:/c MemTotal: 524288 kB' /proc/meminfo > "$1/meminfo"
+mount --bind "$1/meminfo" /proc/meminfo
 install -d -o postgres -g postgres /run/postgresql /var/lib/postgresql
 ip link set lo up
 touch /run/up

@@ -134,6 +134,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "The collation and character type of the databases (default: C.UTF-8)",
                 ),
                 valid_for(),
+                flag("tune", "Size PostgreSQL's memory and WAL for this host or its cgroup, in the cluster's settings"),
                 flag("adopt", "Make the running server on this host the first member. --port or --data-dir chooses among several"),
                 file("server-ca", None, "With --adopt: the root of the server's certificate, if the command does not find it"),
                 flag("new-certificate", "With --adopt: replace the server's certificate, because no client verifies it"),

@@ -127,6 +127,9 @@ pub(super) fn tree(layout: &Layout, record: &Record) -> Map {
             // Another site admits this certificate, and no superuser of this one.
             tree["postgresql"]["authentication"]["rewind"] = login(replicator, &replication);
         }
+        for (name, value) in super::tuning::parameters(&record.own_sizes) {
+            tree["postgresql"]["parameters"][name] = json!(value);
+        }
         if let Some(path) = &record.pid_file {
             tree["postgresql"]["parameters"]["external_pid_file"] = json!(path);
         }

@@ -9,7 +9,7 @@ use super::invitation::{Blueprint, DEDICATED_ROLES, Inheritance, Role};
 use super::keys::Lasting;
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{adoption, files, first_member, requirements, restored};
+use super::{adoption, files, first_member, requirements, restored, tuning};
 use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
@@ -38,6 +38,11 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         if restores || options.text("locale").is_some() {
             return Err(options.invalid("'--adopt' cannot be used with '--restore' or '--locale'."));
         }
+        if options.is_set("tune") {
+            return Err(options.invalid(
+                "'--adopt' keeps the server's settings, so it cannot be used with '--tune'.",
+            ));
+        }
         return adoption::run(context, &layout, &clients).await;
     }
     if options.text("server-ca").is_some()
@@ -49,7 +54,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             options.invalid("'--server-ca', '--new-certificate', and '--dry-run' need '--adopt'.")
         );
     }
-    let requested = requested(options).await?;
+    let requested = requested(options, &layout).await?;
     let _lock = layout.lock()?;
     let mut record = match Record::read(&layout)? {
         Some(known) => continued(known, requested, &layout)?,
@@ -104,7 +109,17 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         }
         bootstrap["dcs"] =
             files::cluster_settings(former, &record, &clients, layout.account.name()).into();
+        let sizes = record.invitation.cluster.sizes.clone();
+        for (name, value) in tuning::parameters(&sizes) {
+            bootstrap["dcs"]["postgresql"]["parameters"][name] = value.into();
+        }
         layout.write_config(&mut record, Some(bootstrap))?;
+        if !sizes.is_empty() {
+            context.print(format!(
+                "Tuned PostgreSQL for this host. `primacy edit-config -p` changes these values:\n  {}",
+                tuning::assignments(&sizes).join("\n  ")
+            ))?;
+        }
     }
     let Some(member) = first_member::start(context, &layout, &record).await? else {
         return Ok(());
@@ -166,6 +181,7 @@ pub(super) fn blueprint(options: &Options, own_port: Option<u16>) -> Result<Blue
         locales: Vec::from_iter((!options.is_set("restore")).then(|| locale(options).into())),
         listens_locally: true,
         strict_exit_codes: true,
+        sizes: tuning::Sizes::new(),
         adoption: None,
     };
     // Routers on hosts of their own may have the port that applications already use.
@@ -191,8 +207,11 @@ pub(super) fn blueprint(options: &Options, own_port: Option<u16>) -> Result<Blue
 }
 
 /// Returns the record of a new cluster with these options.
-async fn requested(options: &Options) -> Result<Record, Failure> {
-    let (cluster, address) = (blueprint(options, None)?, requirements::address(options)?);
+async fn requested(options: &Options, layout: &Layout) -> Result<Record, Failure> {
+    let (mut cluster, address) = (blueprint(options, None)?, requirements::address(options)?);
+    if options.is_set("tune") {
+        cluster.sizes = tuning::of_host(layout, &cluster)?;
+    }
     requirements::locales(&cluster.locales).await?;
     let (_, major, bin_dir) = requirements::programs(options, None).await?;
     let mut init = options.texts("clients");

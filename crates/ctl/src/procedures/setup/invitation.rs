@@ -54,6 +54,9 @@ pub(super) struct Blueprint {
     /// Hosts get `ctl.strict_exit_codes`. The scripts of an older cluster may depend on Patroni's exit codes.
     #[serde(default)]
     pub(super) strict_exit_codes: bool,
+    /// The choices of `init --tune`.
+    #[serde(default)]
+    pub(super) sizes: super::tuning::Sizes,
     /// Set if the first member had clients before.
     pub(super) adoption: Option<Inheritance>,
 }

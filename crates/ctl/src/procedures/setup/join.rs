@@ -55,6 +55,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         None => admitted(context, &layout, invitation).await?,
     };
     if record.stage == Stage::New {
+        super::tuning::fit(&progress, &layout, &mut record)?;
         layout.prepare(&mut record)?;
         if layout.config().exists() {
             layout.adapt_config_to_keys(&record, &progress)?;

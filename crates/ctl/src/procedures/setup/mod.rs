@@ -28,4 +28,5 @@ mod sandbox;
 mod second_site;
 mod standby;
 mod trial;
+mod tuning;
 mod votes;

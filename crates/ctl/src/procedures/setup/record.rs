@@ -8,6 +8,7 @@ use super::adoption::Adopted;
 use super::invitation::Invitation;
 use super::layout::Layout;
 use super::requirements;
+use super::tuning::Sizes;
 use crate::Failure;
 use crate::cli::Options;
 use crate::error::refuse;
@@ -28,6 +29,9 @@ pub(super) struct Record {
     pub(super) pid_file: Option<PathBuf>,
     /// The directory to which `pg_wal` links. A new copy of the data uses it again.
     pub(super) wal_dir: Option<String>,
+    /// The parameters that this member sets lower than `init --tune` has.
+    #[serde(default)]
+    pub(super) own_sizes: Sizes,
     /// The options of `init` that the invitation does not show. `None` after `join`.
     pub(super) init: Option<Vec<String>>,
     /// Set on the host of `init --adopt`.
@@ -68,6 +72,7 @@ impl Record {
             bin_dir,
             pid_file: None,
             wal_dir: None,
+            own_sizes: Sizes::new(),
             init: None,
             adopted: None,
             former_addresses: Vec::new(),

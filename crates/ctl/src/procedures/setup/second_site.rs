@@ -188,6 +188,7 @@ pub(super) async fn join(context: &mut Context, site: SecondSite) -> Result<(), 
         (None, Some(source)) => (admitted(context, &layout, &site, source).await?, source),
     };
     if record.stage == Stage::New {
+        super::tuning::fit(&Progress::of(context), &layout, &mut record)?;
         layout.prepare(&mut record)?;
         first_member::create_store(&layout, &record)?;
     }
