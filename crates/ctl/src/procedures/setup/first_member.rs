@@ -10,13 +10,13 @@ use super::adoption::service;
 use super::invitation::{Blueprint, Invitation, Role};
 use super::keys::{Authorities, Lasting, requested_lifetime};
 use super::layout::Layout;
-use super::record::Record;
+use super::record::{Record, Stage};
 use super::{config_text, files};
 use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::host::{AGENT_TIMEOUT, LocalMember, size_of};
+use crate::host::{AGENT_TIMEOUT, Account, LocalMember, size_of};
 use crate::procedures::steps::{Probe, Progress};
 
 /// Returns the invitation that the first member writes for itself, with new authorities.
@@ -49,13 +49,20 @@ pub(super) fn invitation(
 /// Returns the refusal of a command that differs from the one which has set this host up.
 pub(super) fn other_options(layout: &Layout, known: &Record) -> Failure {
     let cluster = &known.invitation.cluster;
+    // The volume of a finished member may be unmounted, so an empty directory proves nothing then.
+    let remedy = match known.stage > Stage::Installed || !Account::is_unused(&layout.data(cluster))
+    {
+        true => "It has data, so repeat the command with the former options".into(),
+        false => format!(
+            "It has no data yet. To begin again, stop its agent, and move away {}, {}, and {}",
+            layout.config().display(),
+            layout.tls.display(),
+            layout.state(cluster).display()
+        ),
+    };
     Failure::refused(format!(
-        "this host was set up as the member {} of {}, with other options. To begin again, stop its agent, and move away {}, {}, and {}",
-        known.name,
-        cluster.scope,
-        layout.config().display(),
-        layout.tls.display(),
-        layout.state(cluster).display()
+        "this host was set up as the member {} of {}, with other options. {remedy}",
+        known.name, cluster.scope
     ))
 }
 

@@ -9,7 +9,7 @@ use super::invitation::{Blueprint, DEDICATED_ROLES, Inheritance, Role};
 use super::keys::Lasting;
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{adoption, files, first_member, requirements, restored, tuning};
+use super::{adoption, files, first_member, repetition, requirements, restored, tuning};
 use crate::Failure;
 use crate::cli::Options;
 use crate::context::Context;
@@ -57,13 +57,13 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let requested = requested(options, &layout).await?;
     let _lock = layout.lock()?;
     let mut record = match Record::read(&layout)? {
-        Some(known) => continued(known, requested, &layout)?,
+        Some(known) => repetition::continued(known, requested, &layout)?,
         None => requirements::unused_host(&layout, &requested).map(|()| requested)?,
     };
     let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
     if record.stage > Stage::Installed {
         return context.print(format!(
-            "This host is already the member {name} of {scope}. Nothing was changed."
+            "This host is already the member {name} of {scope}.\nNothing changed."
         ));
     }
     if record.stage == Stage::New {
@@ -146,6 +146,10 @@ fn locale(options: &Options) -> &str {
 }
 
 pub(super) fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
+    networks(&options.texts("clients"))
+}
+
+pub(super) fn networks(texts: &[String]) -> Result<Vec<IpNet>, Failure> {
     let parse = |text: &str| match text
         .parse::<IpNet>()
         .or_else(|_| text.parse::<std::net::IpAddr>().map(IpNet::from))
@@ -153,8 +157,7 @@ pub(super) fn clients(options: &Options) -> Result<Vec<IpNet>, Failure> {
         Ok(network) => Ok(network.trunc()),
         Err(_) => refuse!("--clients has {text:?}. Name a network such as 10.0.0.0/24"),
     };
-    options
-        .texts("clients")
+    texts
         .iter()
         .flat_map(|it| it.split(','))
         .map(str::trim)
@@ -236,43 +239,4 @@ async fn requested(options: &Options, layout: &Layout) -> Result<Record, Failure
     let mut record = Record::new(options, bin_dir, invitation)?;
     record.init = Some(init);
     Ok(record)
-}
-
-/// Returns the record with which a repeated `init` continues. Until the first start, a restore may get another target.
-fn continued(mut known: Record, mut requested: Record, layout: &Layout) -> Result<Record, Failure> {
-    requested
-        .invitation
-        .cluster
-        .id
-        .clone_from(&known.invitation.cluster.id);
-    // A backup has decided that.
-    requested
-        .invitation
-        .cluster
-        .adoption
-        .clone_from(&known.invitation.cluster.adoption);
-    requested.invitation.cluster.strict_exit_codes = known.invitation.cluster.strict_exit_codes;
-    // An earlier release has chosen neither.
-    if !known.invitation.cluster.listens_locally {
-        requested.invitation.cluster.listens_locally = false;
-        requested.invitation.cluster.locales.clear();
-    }
-    if known.stage == Stage::New && known.init.is_some() {
-        known.init.clone_from(&requested.init);
-    }
-    let identity = |it: &Record| {
-        (
-            it.name.clone(),
-            it.site.clone(),
-            it.init.clone(),
-            it.invitation.cluster.clone(),
-            it.invitation.address.clone(),
-        )
-    };
-    let has_names = (requested.invitation.client_names.iter())
-        .all(|it| known.invitation.client_names.contains(it));
-    if identity(&known) != identity(&requested) || !has_names {
-        return Err(first_member::other_options(layout, &known));
-    }
-    Ok(known)
 }

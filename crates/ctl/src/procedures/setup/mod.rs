@@ -22,6 +22,7 @@ pub(crate) mod pass;
 mod record;
 mod refresh;
 pub(crate) mod rekey;
+mod repetition;
 mod requirements;
 mod restored;
 mod sandbox;

@@ -151,7 +151,7 @@ fn renewal_text(layout: &Layout, former: &Invitation, new: &Invitation) -> Resul
 fn explained(refusal: Refusal, layout: &Layout, known: &Invitation) -> Failure {
     Failure::refused(match refusal {
         Refusal::OtherCluster => format!(
-            "this host belongs to {} at {}, and the invitation is for another cluster. To use the invitation, stop {}, and move away {}, {}, and {}",
+            "this host belongs to {} at {}, and the invitation is for another cluster. If `init` has run again on a rebuilt host, that cluster is empty: wipe that host, and invite it from a surviving member. Only to give up this host's cluster and data, stop {}, and move away {}, {}, and {}",
             known.cluster.scope,
             known.address,
             layout.unit(),

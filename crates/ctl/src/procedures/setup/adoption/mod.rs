@@ -102,7 +102,7 @@ pub(super) async fn run(
             return certificate::give_up(context, layout, record).await;
         }
         return context.print(format!(
-            "This host is already the member {name} of {scope}. Nothing was changed."
+            "This host is already the member {name} of {scope}.\nNothing changed."
         ));
     };
     if context.options.is_set("dry-run") {
