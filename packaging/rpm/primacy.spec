@@ -54,6 +54,11 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl stop primacy.service 'primacy@*.service' patroni.service 'patroni@*.service' primacy-witness.service primacy-router.service primacy-console.service \
         primacy-backup.timer
 fi
+# Otherwise, a later installation would start the services at the next boot.
+if [ "$1" = 0 ] && command -v systemctl > /dev/null; then
+    systemctl --no-reload disable primacy.service primacy@.service patroni.service patroni@.service primacy-witness.service primacy-router.service \
+        primacy-console.service primacy-backup.timer || :
+fi
 
 %postun
 if [ -d /run/systemd/system ]; then

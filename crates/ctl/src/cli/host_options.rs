@@ -110,7 +110,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 client_name(),
                 path(
                     "data-dir",
-                    "The data on all members (default: /var/lib/postgresql/CLUSTER_NAME/data)",
+                    "The data on all members (default: /var/lib/postgresql/CLUSTER_NAME/data; on Red Hat, /var/lib/pgsql/primacy-CLUSTER_NAME/data)",
                 ),
                 value(
                     "port",

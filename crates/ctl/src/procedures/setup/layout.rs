@@ -73,11 +73,24 @@ impl Layout {
         self.below(
             role,
             if self.role == Role::Member {
-                format!("/var/lib/postgresql/{}", cluster.scope)
+                self.member_state(&cluster.scope)
             } else {
                 format!("/var/lib/primacy-{role}")
             },
         )
+    }
+
+    /// Red Hat's volume for PostgreSQL is usually its user's home, in which names such as `data` are taken. A host that an earlier release
+    /// has set up has Debian's directory, and keeps it.
+    fn member_state(&self, scope: &str) -> String {
+        let (debian, red_hat) = ("/var/lib/postgresql", "/var/lib/pgsql");
+        let path = format!("{red_hat}/primacy-{scope}");
+        match Path::new(&path).exists()
+            || self.account.home() == Path::new(red_hat) && !Path::new(debian).exists()
+        {
+            true => path,
+            false => format!("{debian}/{scope}"),
+        }
     }
 
     pub(super) fn data(&self, cluster: &Blueprint) -> PathBuf {
