@@ -99,6 +99,18 @@ impl Cluster {
             .to_owned()
     }
 
+    /// Returns two commands for another terminal.
+    pub(crate) fn commands_to_try(&self) -> String {
+        format!(
+            "Try: PGPASSFILE={} psql -h {} -p {} -U postgres\nTry: {} -c {} check",
+            self.setup.router_file("pgpass").display(),
+            self.router().ip(),
+            self.router().port(),
+            std::env::args_os().next().unwrap_or_default().display(),
+            self.members()[0].config().display()
+        )
+    }
+
     /// Adds what the demo has done to the timeline.
     fn record(&self, text: String) {
         self.events.add(DEMO, text);

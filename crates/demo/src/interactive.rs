@@ -140,9 +140,10 @@ impl Controls<'_> {
                 self.demo.cluster.directory().display()
             ),
             text: format!(
-                "{rate:.0} transactions/s   {total} acknowledged   {} errors\n{state}\n{}",
+                "{rate:.0} transactions/s   {total} acknowledged   {} errors\n{state}\n{}\n{}",
                 tally.errors,
-                self.demo.cluster.console()
+                self.demo.cluster.console(),
+                self.demo.cluster.commands_to_try()
             ),
             is_alarming: waiting >= OUTAGE,
         }

@@ -173,6 +173,11 @@ impl Setup {
             write_private(&member.config(), &text, account)?;
         }
         write_private(&setup.router_file("yml"), &setup.router_config(), account)?;
+        write_private(
+            &setup.router_file("pgpass"),
+            &format!("*:*:*:postgres:{}\n", setup.password),
+            account,
+        )?;
         Ok(setup)
     }
 

@@ -52,8 +52,11 @@ async fn an_operator_finds_a_problem_makes_changes_and_loses_the_store() -> Resu
     browser
         .wait_for(".sentence", &format!("{new} took over from {name} in "))
         .await?;
-    browser.click(".journal summary").await?;
-    browser.wait_for(".rule", "Reason: ").await?;
+    browser.wait_for(".folded summary", " more entr").await?;
+    browser.click(".journal > li > div summary").await?;
+    browser
+        .wait_for(".journal > li > div .rule", "Reason: ")
+        .await?;
     browser.screenshots("history").await?;
 
     browser.open(&page).await?;

@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use primacy_client::history::{LeaderChange, MergedJournal, span, summary};
 use primacy_ha::Rule;
-use primacy_model::{JournalReason, JournalRecord};
+use primacy_model::{JournalKind, JournalReason, JournalRecord};
 
 use super::parts::{clock, formatted, prose};
 use super::timeline::{self, RANGES};
@@ -127,25 +127,47 @@ fn phases(change: &LeaderChange) -> Markup {
 
 fn entries(records: &[JournalRecord], total: usize) -> Markup {
     let journal = MergedJournal::new(records.to_vec()).without_idle_passes();
+    let entries = journal.entries();
     html! {
         @if records.is_empty() {
             p.empty { "No member that responds has journal entries for this time. Patroni keeps no journal." }
         } @else {
             ol.journal {
-                @for (members, record) in journal.entries() {
-                    li data-key={ (record.at) (record.member) (record.text) (record.step) } {
-                        time title=(formatted(record.at, "%F")) { (formatted(record.at, "%T.%3f")) }
-                        strong { (members) }
-                        div {
-                            p { (sentence(record).replacen(" -> ", " → ", 1)) }
-                            @for reason in &record.reasons { (explained(reason)) }
-                            @if let Some(answers) = answers(record) { p.muted { (answers) } }
+                @for run in entries.chunk_by(|a, b| is_detail(a.1) && is_detail(b.1)) {
+                    @let first = run[0].1;
+                    @if is_detail(first) {
+                        li.folded data-key={ "folded" (first.at) (first.member) } {
+                            details {
+                                summary { (run.len()) @if run.len() == 1 { " more entry" } @else { " more entries" } }
+                                ol { @for (members, record) in run { (entry(members, record)) } }
+                            }
                         }
+                    } @else {
+                        (entry(&run[0].0, first))
                     }
                 }
             }
             @if total > records.len() {
                 p.muted { (total - records.len()) " more entries are not shown. " code { "primacy why" } " prints them." }
+            }
+        }
+    }
+}
+
+/// Returns whether an entry is a step or a result that is no milestone of a change of leader, such as a moved slot.
+fn is_detail(record: &JournalRecord) -> bool {
+    record.event.is_none() && matches!(record.kind, JournalKind::Step | JournalKind::Result)
+}
+
+fn entry(members: &str, record: &JournalRecord) -> Markup {
+    html! {
+        li data-key={ (record.at) (record.member) (record.text) (record.step) } {
+            time title=(formatted(record.at, "%F")) { (formatted(record.at, "%T.%3f")) }
+            strong { (members) }
+            div {
+                p { (sentence(record).replacen(" -> ", " → ", 1)) }
+                @for reason in &record.reasons { (explained(reason)) }
+                @if let Some(answers) = answers(record) { p.muted { (answers) } }
             }
         }
     }

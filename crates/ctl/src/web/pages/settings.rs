@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use primacy_config::Map;
 use primacy_config::settings::explain;
-use primacy_model::Cluster;
+use primacy_model::{Cluster, readable_size};
 use serde_json::Value;
 
 use super::frame;
@@ -58,6 +58,19 @@ fn text(value: &Value) -> String {
         .map_or_else(|| value.to_string(), str::to_owned)
 }
 
+/// Adds the unit to a plain number. `kind` is the setting's type, as the reference names it.
+fn with_unit(value: &Value, kind: &str) -> String {
+    let text = text(value);
+    match (kind.trim().split([',', ' ']).next(), text.parse::<f64>()) {
+        (Some("seconds" | "duration"), Ok(0.0..)) => format!("{text} s"),
+        (Some("bytes"), Ok(bytes @ 1024.0..)) => {
+            format!("{text} bytes ({})", readable_size(bytes as u64))
+        }
+        (Some("bytes"), Ok(0.0..)) => format!("{text} bytes"),
+        _ => text,
+    }
+}
+
 fn row(key: &str, value: &Value) -> Markup {
     // The explanation has the key, the description, and a table. For an entry of a mapping, it is that of the mapping.
     let explanation = explain(key).unwrap_or_default();
@@ -66,14 +79,14 @@ fn row(key: &str, value: &Value) -> Markup {
         .next()
         .filter(|it| *it == key)
         .and_then(|_| paragraphs.next());
-    let default = paragraphs
-        .next()
-        .and_then(|it| it.lines().find_map(|it| it.strip_prefix("Default ")));
+    let table = paragraphs.next().unwrap_or_default();
+    let [kind, default] =
+        ["Type ", "Default "].map(|title| table.lines().find_map(|it| it.strip_prefix(title)));
     html! {
         tr {
             th scope="row" { code { (key.strip_prefix(PARAMETERS).unwrap_or(key)) } }
             td.value {
-                @for item in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) { p { (text(item)) } }
+                @for item in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) { p { (with_unit(item, kind.unwrap_or_default())) } }
             }
             td.muted {
                 @if let Some(description) = description {
@@ -130,4 +143,29 @@ pub(in crate::web) fn editor(
         }
     };
     frame(app, "Edit", Some(id), body)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn numbers_have_their_units() {
+        for (key, value, expected) in [
+            ("ttl", json!(30), "30 s"),
+            ("primary_silence_timeout", json!(0.5), "0.5 s"),
+            (
+                "maximum_lag_on_failover",
+                json!(1_048_576),
+                "1048576 bytes (1 MB)",
+            ),
+            ("member_slots_ttl", json!("30min"), "30min"),
+            ("synchronous_node_count", json!(2), "2"),
+        ] {
+            let html = row(key, &value).into_string();
+            assert!(html.contains(&format!("<p>{expected}</p>")), "{html}");
+        }
+    }
 }
