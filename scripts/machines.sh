@@ -7,7 +7,7 @@ cgroups=$(awk '$3 == "cgroup2" { print $2; exit }' /proc/mounts)
 work=$(mktemp -d)
 group=$cgroups/$(basename "$work")
 mkdir "$group"
-machine=
+machine='' links=0
 end() {
     local code=$?
     if [[ $code != 0 && -n $machine ]]; then
@@ -19,7 +19,7 @@ end() {
     while ! find "$group" -depth -type d -exec rmdir {} + 2> /dev/null; do
         sleep 0.2
     done
-    umount "$work"/*/root || true
+    umount --recursive "$work"/*/root || true
     rm -rf --one-file-system "$work"
     exit "$code"
 }
@@ -81,6 +81,35 @@ boot() {
 }
 inside() {
     nsenter --target "$machine" --all "$@"
+}
+on() {
+    use_machine "$1"
+    inside "${@:2}"
+}
+# Starts the machine `switch`, whose bridge connects the hosts of power_on.
+start_network() {
+    use_machine switch
+    boot sh -ec 'ip link add lan up address 02:00:00:00:00:01 type bridge; exec sleep infinity'
+    wait_for 30 "the network" inside ip link show lan
+}
+# power_on HOST NUMBER: boots a host at 10.0.0.NUMBER, which has two digits. Its network exists before its services start.
+power_on() {
+    local link=link$((++links))
+    use_machine "$1"
+    boot sh -ec "until ip link set eth0 up; do sleep 0.1; done; ip address add 10.0.0.$2/24 dev eth0; exec /lib/systemd/systemd"
+    ip link add eth0 address "02:00:00:00:00:$2" netns "$machine" type veth peer "$link" netns "$(< "$work/switch/pid")"
+    on switch ip link set "$link" master lan up
+    echo "$link" > "$work/$1/link"
+    wait_for 90 "$1 to boot" on "$1" systemctl is-active multi-user.target
+}
+# power_off HOST SIGNAL: RTMIN+4 is systemd's clean shutdown, and KILL a power cut.
+power_off() {
+    use_machine "$1"
+    kill -s "$2" "$machine"
+    wait_for 120 "$1 to halt" find "$group/$1" -depth -type d -delete
+    mkdir "$group/$1"
+    # Open connections can keep the former network of the host alive.
+    on switch ip link delete "$(< "$work/$1/link")" 2> /dev/null || true
 }
 say() {
     echo "--- $*" >&2

@@ -10,37 +10,17 @@ package=$(realpath "${1:?which package?}")
 # shellcheck source=scripts/machines.sh
 . scripts/machines.sh
 export ADDRESSES=''
-hosts=(pg1 pg2 pg3) data=/var/lib/postgresql/15/main etc=/etc/postgresql/15/main rows=0 links=0
+hosts=(pg1 pg2 pg3) data=/var/lib/postgresql/15/main etc=/etc/postgresql/15/main rows=0
 
-on() {
-    use_machine "$1"
-    inside "${@:2}"
-}
 query() {
     on "$1" timeout 20 setpriv --reuid postgres psql -h /run/postgresql -U postgres -XAtqc "$2"
 }
 holds() {
     [[ $(query "$1" "SELECT $2") == t ]]
 }
-# Boots a host. Its network exists before its services start.
-power_on() {
-    local link=link$((++links))
-    use_machine "$1"
-    boot sh -ec "until ip link set eth0 up; do sleep 0.1; done; ip address add 10.0.0.1${1#pg}/24 dev eth0; exec /lib/systemd/systemd"
-    ip link add eth0 address "02:00:00:00:00:0${1#pg}" netns "$machine" type veth peer "$link" netns "$(< "$work/switch/pid")"
-    on switch ip link set "$link" master lan up
-    echo "$link" > "$work/$1/link"
-    wait_for 90 "$1 to boot" on "$1" systemctl is-active multi-user.target
-}
-# reboot HOST SIGNAL: RTMIN+4 is systemd's clean shutdown, and KILL a power cut.
 reboot() {
-    use_machine "$1"
-    kill -s "$2" "$machine"
-    wait_for 120 "$1 to halt" find "$group/$1" -depth -type d -delete
-    mkdir "$group/$1"
-    # Open connections can keep the former network of the host alive.
-    on switch ip link delete "$(< "$work/$1/link")" 2> /dev/null || true
-    power_on "$1"
+    power_off "$1" "$2"
+    power_on "$1" "1${1#pg}"
 }
 find_leader() {
     for leader in "${hosts[@]}"; do
@@ -72,11 +52,9 @@ check_names() {
 }
 
 say "three hosts with Debian's 15/main: a primary, its standby, and an unused server"
-use_machine switch
-boot sh -ec 'ip link add lan up type bridge; exec sleep infinity'
-wait_for 30 "the network" inside ip link show lan
+start_network
 for host in "${hosts[@]}"; do
-    power_on "$host"
+    power_on "$host" "1${host#pg}"
     install -m 644 "$package" "$root/primacy.deb"
     inside sh -ec "dpkg --force-unsafe-io -i /primacy.deb
         pg_createcluster 15 main --locale C.UTF-8 -o 'listen_addresses=*' -- --no-sync
