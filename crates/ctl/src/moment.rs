@@ -41,6 +41,8 @@ struct Parts<'a> {
     clock: Option<&'a str>,
     is_afternoon: Option<bool>,
     zone: Option<&'a str>,
+    /// `today` or `yesterday`.
+    days_ago: Option<i64>,
 }
 
 /// The error names the part that is missing or was not understood.
@@ -48,15 +50,31 @@ pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     if let Ok(time) = text.trim().parse() {
         return Ok(time);
     }
-    if let Some(duration) = text.trim().strip_suffix(" ago") {
+    if let Some(duration) = text.trim().to_lowercase().strip_suffix(" ago") {
         return ago(duration, now)
             .ok_or_else(|| format!("{duration:?} is no duration such as '10 minutes'"));
     }
+    if let Some(seconds) = text.trim().strip_prefix('@') {
+        let time = number(seconds, 1..=11).and_then(|it| Timestamp::from_second(it).ok());
+        return time.ok_or_else(|| format!("{seconds:?} is no number of seconds since 1970"));
+    }
     let parts = Parts::read(text)?;
-    let (Some(year), Some(month), Some(day)) = (parts.year, parts.month, parts.day) else {
-        return Err("it needs a date, such as 2026-01-31".into());
+    let date = match (parts.days_ago, parts.year, parts.month, parts.day) {
+        (None, Some(year), Some(month), Some(day)) => Date::new(year, month, day),
+        (Some(days), None, None, None) => {
+            // The day is that of the given zone. A missing one is reported below.
+            let name = parts.zone.unwrap_or("UTC");
+            let zone = match TimeZone::get(name) {
+                Ok(zone) if name.contains('/') => zone,
+                _ => offset(name, Offset::UTC.to_datetime(now))?.to_time_zone(),
+            };
+            zone.to_datetime(now)
+                .date()
+                .checked_sub(jiff::Span::new().days(days))
+        }
+        _ => return Err("it needs a date, such as 2026-01-31".into()),
     };
-    let date = Date::new(year, month, day).map_err(|_| "that date does not exist")?;
+    let date = date.map_err(|_| "that date does not exist")?;
     if parts
         .weekday
         .is_some_and(|it| it != date.weekday().to_monday_one_offset())
@@ -81,7 +99,9 @@ pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, String> {
 pub(crate) fn minute_of_day(text: &str) -> Option<u16> {
     let parts = Parts::read(text).ok()?;
     let time = parts.time().ok()?;
-    let has_date = parts.year.is_some() || parts.month.or(parts.day).or(parts.weekday).is_some();
+    let has_date = parts.days_ago.is_some()
+        || parts.year.is_some()
+        || parts.month.or(parts.day).or(parts.weekday).is_some();
     let is_utc = parts
         .zone
         .is_none_or(|it| is_utc(it) || numeric_offset(it) == Some(Offset::UTC));
@@ -134,6 +154,13 @@ impl<'a> Parts<'a> {
         if lower == "am" || lower == "pm" {
             return set(&mut self.is_afternoon, lower == "pm");
         }
+        if lower == "today" || lower == "yesterday" {
+            return set(&mut self.days_ago, i64::from(lower == "yesterday"));
+        }
+        // Go writes `+0000 UTC`.
+        if is_utc(word) && self.zone.and_then(numeric_offset) == Some(Offset::UTC) {
+            return Some(());
+        }
         if !word.starts_with(|it: char| it.is_ascii_digit()) {
             return set(&mut self.zone, word);
         }
@@ -143,11 +170,11 @@ impl<'a> Parts<'a> {
         if let Some(day) = number(word, 1..=2) {
             return set(&mut self.day, day);
         }
-        if word.get(4..5) == Some("-") && !word[..4].contains(':') {
+        if matches!(word.get(4..5), Some("-" | "/")) && !word[..4].contains(':') {
             let (date, rest) = word
                 .split_once(['T', 't'])
                 .map_or((word, None), |it| (it.0, Some(it.1)));
-            let (year, month, day) = date.split('-').collect_tuple()?;
+            let (year, month, day) = date.split(['-', '/']).collect_tuple()?;
             set(&mut self.year, number(year, 4..=4)?)?;
             set(&mut self.month, number(month, 1..=2)?)?;
             set(&mut self.day, number(day, 1..=2)?)?;
@@ -303,6 +330,11 @@ mod tests {
             "January 31, 2025 1:30pm UTC",
             "10 minutes ago",
             "600s ago",
+            "10 Minutes Ago",
+            "today 13:30 UTC",
+            "Today 14:30 Europe/Berlin",
+            "2025/01/31 13:30:00 +0000 UTC",
+            "@1738330200",
         ] {
             assert_eq!(
                 parse(text, now()),
@@ -319,6 +351,10 @@ mod tests {
             ("2024-10-27 02:30 CET", "2024-10-27T01:30:00Z"),
             ("2025-01-31 12:30 am UTC", "2025-01-31T00:30:00Z"),
             ("1 day ago", "2025-01-30T13:40:00Z"),
+            ("yesterday 14:30 UTC", "2025-01-30T14:30:00Z"),
+            ("yesterday 14:30+13", "2025-01-31T01:30:00Z"),
+            ("today 14:30", "needs a zone"),
+            ("2025-01-31 14:30 +0100 UTC", "is not understood"),
             (
                 "2024-10-27 02:30 Europe/Berlin",
                 "ambiguous at that time. Write the offset in its place: +02 or +01",
