@@ -1,6 +1,7 @@
 //! Writes `load.sql`, which loads the saved rows into a new schema of each database.
 //!
-//! The columns are loaded as text, and get their types afterwards: the leader may lack a type or a value of an enum. psql ends a backslash
+//! A superuser runs the script, so the columns get only PostgreSQL's own types. They get them after the load, because a value may name an
+//! object that the leader lacks. The tables are unlogged, which keeps them out of a publication `FOR ALL TABLES`. psql ends a backslash
 //! command at a line break, so those commands contain no name of the application as it is.
 
 use std::collections::BTreeSet;
@@ -10,9 +11,31 @@ use itertools::Itertools;
 use super::report::Report;
 use super::rows::FORMAT_SETTINGS;
 use crate::connection::{identifier, literal};
+use crate::{Conninfo, Settings};
 
 /// Maximum length of the part of a name that comes from the table. PostgreSQL allows 63 bytes.
 const MAX_STEM: usize = 45;
+
+impl Settings {
+    /// Returns the command that loads the rows into this server, with the agent's login. psql asks for a password if it needs one.
+    pub fn load_command(&self, host: &str, port: u16) -> String {
+        let mut login = Conninfo::new(host, port, &self.database);
+        login.set(
+            "user",
+            self.superuser.username.as_deref().unwrap_or_default(),
+        );
+        for keyword in ["sslmode", "sslcert", "sslkey", "sslrootcert"] {
+            login.set(
+                keyword,
+                self.superuser.options.get(keyword).map_or("", |it| it),
+            );
+        }
+        format!(
+            "psql {} -f load.sql",
+            shell_words::quote(&login.to_string())
+        )
+    }
+}
 
 pub(super) fn script(report: &Report) -> String {
     let schema = format!(
@@ -23,7 +46,7 @@ pub(super) fn script(report: &Report) -> String {
     .to_lowercase();
     let mut script = format!(
         "-- Loads the rows of lost commits into the new schema {schema}, and changes no other table.\n\
-         -- Run it in this directory: psql -h LEADER -f load.sql\n"
+         -- Run it in this directory, with the command that `primacy check` prints.\n"
     );
     for (database, tables) in &report.tables.iter().chunk_by(|it| &it.name.database) {
         let (mut loads, mut types, mut stems) = (String::new(), String::new(), BTreeSet::new());
@@ -42,7 +65,7 @@ pub(super) fn script(report: &Report) -> String {
                         .map(|(name, kind)| (identifier(name), kind))
                 };
                 loads += &format!(
-                    "CREATE TABLE {name} ({});\nCOMMENT ON TABLE {name} IS {};\n\
+                    "CREATE UNLOGGED TABLE {name} ({});\nCOMMENT ON TABLE {name} IS {};\n\
                      \\copy {name} FROM '{}.{side}.csv' (FORMAT csv, HEADER, ENCODING {})\n",
                     columns().map(|(name, _)| format!("{name} text")).join(", "),
                     literal(&table.name.name),
@@ -74,11 +97,13 @@ fn stem(name: &str) -> String {
         .unwrap_or(name)
         .to_ascii_lowercase();
     let mut words = name
-        .split(|it: char| !it.is_ascii_alphanumeric())
+        .split(|it: char| !it.is_alphanumeric())
         .filter(|it| !it.is_empty());
     let mut stem = words.join("_");
-    stem.truncate(MAX_STEM);
-    match stem.starts_with(|it: char| it.is_ascii_alphabetic()) {
+    while stem.len() > MAX_STEM {
+        stem.pop();
+    }
+    match stem.starts_with(char::is_alphabetic) {
         true => stem,
         false => format!("table_{stem}"),
     }

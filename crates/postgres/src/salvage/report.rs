@@ -150,7 +150,14 @@ impl Report {
         let names = names
             .chain(&self.dropped_tables)
             .unique_by(|it| (&it.database, &it.name));
-        let mut names = names.map(|it| it.name.strip_prefix("public.").unwrap_or(&it.name));
+        let all = names.collect_vec();
+        let mut names = all.iter().map(|it| {
+            let name = it.name.strip_prefix("public.").unwrap_or(&it.name);
+            match all.iter().all(|other| other.database == it.database) {
+                true => name.to_owned(),
+                false => format!("{name} ({})", it.database),
+            }
+        });
         let lacks = |missing| self.incomplete.iter().any(|it| it.missing == missing);
         let has_rows = self.tables.iter().any(|it| count(it) > 0);
         LostCommits {
@@ -158,8 +165,8 @@ impl Report {
             count: self.commits,
             period: self.first_commit.zip(self.last_commit),
             promotion: self.promotion,
-            tables: (names.by_ref().take(NAMED_TABLES).map(str::to_owned)).collect(),
-            more_tables: names.count(),
+            tables: names.by_ref().take(NAMED_TABLES).collect(),
+            more_tables: names.len(),
             prepared: self.prepared.len(),
             saved: match self.incomplete.is_empty() {
                 true if self.promotion == Promotion::Unconfirmed => Saved::Rows,

@@ -16,6 +16,7 @@ use super::directory::Directory;
 use super::places::{Operation, Place};
 use super::records::{Commit, Xid};
 use super::report::Rows;
+use super::tables::FIRST_USER_OID;
 use crate::connection::{Connection, identifier, literal};
 use crate::{Error, Server};
 
@@ -101,9 +102,12 @@ impl Reader {
             condition,
             ..
         } = selection;
-        // A virtual column would run an expression of the application.
+        // A virtual column would run an expression of the application. So could a conversion to any type but PostgreSQL's own.
         let sql = format!(
-            "SELECT attname, format_type(atttypid, atttypmod), attrelid::regclass, attnum FROM pg_attribute \
+            "SELECT attname, coalesce((WITH RECURSIVE base (id, modifier) AS (SELECT atttypid, atttypmod \
+                UNION ALL SELECT typbasetype, typtypmod FROM base JOIN pg_type ON oid = id AND typtype = 'd') \
+                SELECT format_type(id, modifier) FROM base JOIN pg_type ON oid = id AND typtype <> 'd' AND id < {FIRST_USER_OID}), 'text'), \
+             attrelid::regclass, attnum FROM pg_attribute \
              WHERE attrelid = {table} AND (attnum > 0 OR attname = 'xmin') AND NOT attisdropped AND attgenerated <> 'v' ORDER BY attnum"
         );
         let mut columns = self.query::<3>(&sql, deadline).await?.into_iter();

@@ -20,7 +20,7 @@ use crate::{Conninfo, Error, OperationLimit, Server};
 /// The OIDs of two catalogs, and the first OID of an application's objects.
 const PG_CLASS: u32 = 1259;
 const PG_LARGEOBJECT: u32 = 2613;
-const FIRST_USER_OID: u32 = 16384;
+pub(super) const FIRST_USER_OID: u32 = 16384;
 /// The smallest size of a row with its pointer, and the size of a block's header.
 const MIN_ROW_BYTES: u32 = 28;
 const BLOCK_HEADER: u32 = 24;

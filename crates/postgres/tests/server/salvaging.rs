@@ -401,7 +401,7 @@ server_test!(salvaging, changed_tables_are_named_and_have_their_rows, {
         "{report}"
     );
     let (schema, errors) = load(&lost, &new);
-    assert!(errors.contains("fresh_type"), "{errors}");
+    assert_eq!(errors, "");
     for table in ["emptied", "fresh", "packed", "widened"] {
         assert_eq!(
             new.sql(&format!(
