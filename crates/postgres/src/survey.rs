@@ -91,6 +91,8 @@ pub struct ReplayBlocker {
 pub struct Archiver {
     /// There is a command or a library.
     pub is_configured: bool,
+    /// The command succeeds without storing anything.
+    pub discards: bool,
     /// Failed attempts since the statistics were reset.
     pub failures: u64,
     /// The file of the last attempt, if that failed. PostgreSQL does not count a command that is missing or killed as a failure.
@@ -249,6 +251,7 @@ fn survey_query(settings: &Settings) -> String {
             FROM pg_roles WHERE rolname = ANY (ARRAY[{roles}]::name[]) AND rolvaliduntil < '9999-01-01'), \
          'archiver', (SELECT json_build_object( \
             'is_configured', concat(current_setting('archive_command'), current_setting('archive_library', true)) <> '', \
+            'discards', current_setting('archive_command') IN ('true', '/bin/true', '/usr/bin/true'), \
             'failures', failed_count, \
             'failing_file', CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END, \
             'has_progress', coalesce(last_archived_time > now() - interval '1 minute', false)) \

@@ -42,7 +42,10 @@ impl Api {
         {
             let repository = crate::settings::repository(&configuration.borrow().local);
             let found = match repository.existing_catalog().await {
-                Ok(catalog) => json!({"system": catalog.system()}),
+                Ok(catalog) => match repository.require_writable(&catalog).await {
+                    Ok(()) => json!({"system": catalog.system()}),
+                    Err(error) => json!({"error": error.to_string()}),
+                },
                 Err(error) => json!({"error": error.to_string()}),
             };
             return Ok(Answer::json(

@@ -205,6 +205,18 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "Commits of this node that its leader lacked, counted before a rewind or a new copy.",
         published.diagnosis.lost_commits,
     );
+    if let Some(test) = &published.global.backup.results.test {
+        page.gauge(
+            "primacy_restore_test_timestamp_seconds",
+            "Epoch seconds at which a restore test last passed.",
+            test.at.as_second(),
+        );
+        page.gauge(
+            "primacy_restore_test_duration_seconds",
+            "Duration of the restore in that test.",
+            test.seconds,
+        );
+    }
     page.diagnosis(&published.diagnosis, published.verdict.as_deref());
     page.text
 }

@@ -1,5 +1,6 @@
 //! Watches pgBackRest's repository while `backup.daily` is set. A timer takes the backups. Only the primary reads the archived WAL.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use primacy_model::{Problem, ProblemKind, Role, Timeline};
 use primacy_postgres::backup::{
     ArchiveReader, Backup, GAP_DELAY, Gap, Lineage, Period, Repository,
 };
-use primacy_postgres::{Error, Server};
+use primacy_postgres::{Error, Server, Survey};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -30,18 +31,27 @@ const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A daily backup may be delayed by a failover, and take hours.
 const BACKUP_MAX_AGE: SignedDuration = SignedDuration::from_hours(36);
 
+/// The same for a weekly test, which follows a backup.
+const TEST_MAX_AGE: SignedDuration = SignedDuration::from_hours(9 * 24);
+
 /// The data of the local server.
 #[derive(Clone, PartialEq, Eq)]
 struct Subject {
     system: String,
     timeline: Timeline,
     is_primary: bool,
+    /// The known damage of its backups.
+    damaged: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Reading {
     /// The last backup of the present data.
     last: Option<Backup>,
+    /// The label of a later one that cannot be restored.
+    broken: Option<String>,
+    /// The end of the oldest backup.
+    first_end: Option<Timestamp>,
     periods: Vec<Period>,
     /// The gap after that backup.
     gap: Option<Gap>,
@@ -57,6 +67,8 @@ pub(super) struct Backups {
     began: Option<(Instant, Subject)>,
     last: Option<Reading>,
     gap: GapWatch,
+    /// The configured `archive_command` runs pgBackRest.
+    is_archive: bool,
     unused_copies: Vec<PathBuf>,
 }
 
@@ -92,6 +104,7 @@ impl Backups {
         server: &Server,
         is_forced: bool,
     ) {
+        self.is_archive = crate::settings::repository(config).is_archive;
         if status.global.backup.daily.is_some() {
             self.watch(status, config, server, is_forced).await;
         } else {
@@ -121,6 +134,7 @@ impl Backups {
             system,
             timeline,
             is_primary: status.role == Role::Primary,
+            damaged: status.global.backup.results.damaged.clone(),
         };
         let interval = match self.of_repository(status).is_empty() {
             true => READ_INTERVAL,
@@ -189,8 +203,17 @@ impl Backups {
                 format!("the repository lacks {gap}, so later commits cannot be restored"),
             );
         }
+        if let Some(label) = &reading.broken {
+            report(
+                ProblemKind::BackupBroken,
+                scope,
+                format!(
+                    "the backup {label} cannot be restored, because files are missing or damaged"
+                ),
+            );
+        }
         match &reading.last {
-            None if reading.error.is_some() => {}
+            None if reading.error.is_some() || reading.broken.is_some() => {}
             None => report(
                 ProblemKind::BackupMissing,
                 scope,
@@ -217,7 +240,67 @@ impl Backups {
         problems
     }
 
-    pub(super) fn problems(&self, status: &StatusSnapshot) -> Vec<Problem> {
+    /// Returns the problems of the backups and tests that should run. The primary reports them.
+    fn of_runs(&self, status: &StatusSnapshot, survey: Option<&Survey>) -> Vec<Problem> {
+        let (config, scope, reading) = (&status.global.backup, &status.scope, self.last.as_ref());
+        let mut problems = Vec::new();
+        if status.role != Role::Primary {
+            return problems;
+        }
+        let discards = survey.is_some_and(|it| it.archiver.as_ref().is_some_and(|it| it.discards));
+        if let Some(daily) = config.daily.filter(|_| discards || !self.is_archive) {
+            let text = format!(
+                "archive_command does not run pgBackRest, so new commits cannot be restored, and no backup is taken. On {}, run `primacy backup enable --daily {:02}:{:02}`",
+                status.name,
+                daily / 60,
+                daily % 60
+            );
+            problems.push(Problem::new(ProblemKind::BackupNoArchive, scope, text));
+        }
+        let (results, last_start) = (
+            &config.results,
+            reading.and_then(|it| Some(it.last.as_ref()?.start)),
+        );
+        let failed_backup = (results.failed_backup.as_ref()).filter(|it| last_start <= Some(it.at));
+        for (kind, what, failure) in [
+            (ProblemKind::BackupFailed, "backup", failed_backup),
+            (
+                ProblemKind::BackupTestFailed,
+                "restore test",
+                results.failed_test.as_ref(),
+            ),
+        ] {
+            problems.extend(failure.map(|it| {
+                let at = it.at.strftime("%F %H:%M UTC");
+                problem(
+                    kind,
+                    scope,
+                    &format!(
+                        "the {what} of {at} on {} has failed: {}",
+                        it.member, it.reason
+                    ),
+                )
+            }));
+        }
+        let since = (results.test.as_ref().map(|it| it.at)).or(reading.and_then(|it| it.first_end));
+        if config.verify.is_some()
+            && results.failed_test.is_none()
+            && since.is_some_and(|it| Timestamp::now().duration_since(it) > TEST_MAX_AGE)
+        {
+            problems.push(problem(
+                ProblemKind::BackupUntested,
+                scope,
+                "no restore test has passed for nine days",
+            ));
+        }
+        problems
+    }
+
+    pub(super) fn problems(
+        &self,
+        status: &StatusSnapshot,
+        survey: Option<&Survey>,
+    ) -> Vec<Problem> {
         let of_copies = self.unused_copies.iter().map(|it| {
             let text = format!(
                 "a failed restore has left its copy in {} on {}",
@@ -228,6 +311,7 @@ impl Backups {
         });
         self.of_repository(status)
             .into_iter()
+            .chain(self.of_runs(status, survey))
             .chain(of_copies)
             .collect()
     }
@@ -241,9 +325,15 @@ impl Reading {
         subject: &Subject,
         earlier: Option<ArchiveReader>,
     ) -> Result<(), Error> {
-        let catalog = repository.existing_catalog().await?;
+        let mut catalog = repository.existing_catalog().await?;
+        if subject.is_primary {
+            catalog = catalog.examine(repository, &subject.damaged).await?;
+        }
+        self.error = (repository.require_writable(&catalog).await.err()).map(|it| it.to_string());
         let lineage = Lineage::of_server(server, subject.timeline).await?;
         self.last = catalog.current(&subject.system, &lineage).pop().cloned();
+        self.broken = (catalog.broken_last(&subject.system, &lineage)).map(|it| it.label.clone());
+        self.first_end = catalog.backups.first().map(|it| it.end);
         if !subject.is_primary || catalog.system() != subject.system {
             return Ok(());
         }
@@ -252,7 +342,10 @@ impl Reading {
         let coverage = reader.coverage(&catalog, lineage).await;
         self.periods = coverage.periods();
         self.gap = self.last.as_ref().and_then(|it| coverage.gap_after(it));
-        self.error = coverage.unreadable_end().map(String::from);
+        self.error = coverage
+            .unreadable_end()
+            .map(String::from)
+            .or(self.error.take());
         self.reader = Some(reader);
         Ok(())
     }

@@ -230,9 +230,9 @@ impl Monitor {
             configured::of_member(&effective),
             memory.expired_slots.problems(&status),
             self.routers.problems(&status, survey),
-            memory.backups.problems(&status),
+            memory.backups.problems(&status, survey),
             Vec::from_iter(memory.own_file.problem.clone()),
-            memory.salvages.problems(&status),
+            memory.salvages.problems(&status, &settings),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));

@@ -2,7 +2,7 @@
 
 use primacy_model::{LostCommits, Problem, ProblemKind, Saved, WalStatus};
 use primacy_postgres::backup::Lineage;
-use primacy_postgres::{Salvaged, Server};
+use primacy_postgres::{Salvaged, Server, Settings};
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
@@ -31,7 +31,14 @@ impl Salvages {
         }
     }
 
-    pub(super) fn problems(&self, status: &StatusSnapshot) -> Vec<Problem> {
+    pub(super) fn problems(&self, status: &StatusSnapshot, settings: &Settings) -> Vec<Problem> {
+        let leader = (status.view.as_ref()).and_then(|it| it.leader_member()?.data.connection());
+        let (host, port) = leader.map_or(("LEADER".into(), 5432), |it| (it.host, it.port));
+        let load = format!(
+            ". As postgres, run `{}` there, take the rows that you need, and remove the directory. If other members have one of the same \
+             name, they overlap: use only the most complete",
+            settings.load_command(&host, port)
+        );
         let settled = self
             .found
             .iter()
@@ -41,10 +48,7 @@ impl Salvages {
         let problem = |lost: &LostCommits| {
             let remedy = match lost.saved {
                 _ if lost.directory.is_none() => "",
-                Saved::Rows | Saved::SomeRows if !lost.tables.is_empty() => {
-                    ". Run `psql -h LEADER -f load.sql` there, take the rows that you need, and remove the directory. If other members have one \
-                     of the same name, they overlap: use only the most complete"
-                }
+                Saved::Rows | Saved::SomeRows if !lost.tables.is_empty() => &load,
                 _ => ". Remove the directory when you no longer need it",
             };
             let text = lost.describe(&status.name) + remedy;

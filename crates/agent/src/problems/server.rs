@@ -557,6 +557,7 @@ mod tests {
         ] {
             let archiver = Archiver {
                 is_configured: true,
+                discards: false,
                 failures: 3,
                 failing_file: has_failed.then(|| "file".into()),
                 has_progress,

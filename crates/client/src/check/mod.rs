@@ -330,6 +330,7 @@ impl Facts<'_> {
             Some(end) => Backups::Last {
                 end,
                 age: self.now.duration_since(end),
+                results: Box::new(self.global.backup.results.clone()),
                 periods: (self.cluster.leader_name().and_then(|it| self.of(it)))
                     .map_or_else(Vec::new, |it| it.restorable.clone()),
             },

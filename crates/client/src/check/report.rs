@@ -6,7 +6,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
+use primacy_model::{BackupResults, Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
 
 use super::downtime::{ReplayDelay, whole_seconds};
@@ -69,12 +69,13 @@ pub enum Backups {
         end: Timestamp,
         age: SignedDuration,
         periods: Vec<Period>,
+        results: Box<BackupResults>,
     },
 }
 
 impl Backups {
     pub fn lines(&self) -> Vec<String> {
-        let (age, periods) = match self {
+        let (age, periods, results) = match self {
             Backups::Unknown => return Vec::new(),
             Backups::NotEnabled => {
                 return vec![
@@ -82,11 +83,20 @@ impl Backups {
                         .into(),
                 ];
             }
-            Backups::Last { age, periods, .. } if age.as_hours() < 2 => {
-                (format!("{} min", age.as_mins().max(0)), periods)
-            }
-            Backups::Last { age, periods, .. } => (format!("{} h", age.as_hours()), periods),
+            Backups::Last {
+                age,
+                periods,
+                results,
+                ..
+            } if age.as_hours() < 2 => (format!("{} min", age.as_mins().max(0)), periods, results),
+            Backups::Last {
+                age,
+                periods,
+                results,
+                ..
+            } => (format!("{} h", age.as_hours()), periods, results),
         };
+        let tests = results.lines(periods.iter().map(|it| it.from..=it.to));
         let periods = periods.iter().map(|it| {
             let [from, to] = [it.from, it.to].map(|it| it.strftime("%F %T+00"));
             format!("Restorable: {from} to {to} (timeline {})", it.timeline)
@@ -94,6 +104,7 @@ impl Backups {
         [format!("The last backup ended {age} ago.")]
             .into_iter()
             .chain(periods)
+            .chain(tests.iter().map(|it| escape::line(it)))
             .collect()
     }
 }
@@ -410,6 +421,7 @@ impl Report {
             "operation": self.operation.as_ref().map(|it| it.kind),
             "advice": self.advice,
             "last_backup": match self.backups { Backups::Last { end, .. } => Some(end), _ => None },
+            "restore_test": match &self.backups { Backups::Last { results, .. } => results.test.as_ref(), _ => None },
             "restorable": match &self.backups { Backups::Last { periods, .. } => Some(periods), _ => None },
         })
     }

@@ -16,7 +16,7 @@ struct Action {
     options: &'static [&'static str],
 }
 
-const ACTIONS: [Action; 9] = [
+const ACTIONS: [Action; 10] = [
     Action {
         words: ["store", "status"],
         arguments: "",
@@ -57,19 +57,25 @@ const ACTIONS: [Action; 9] = [
         words: ["backup", "enable"],
         arguments: " --daily HH:MM",
         about: "Turn on WAL archiving and daily backups with pgBackRest",
-        options: &["daily"],
+        options: &["daily", "verify"],
     },
     Action {
         words: ["backup", "list"],
         arguments: "",
         about: "List the backups, and the periods that can be restored",
-        options: &["format"],
+        options: &["format", "repo"],
     },
     Action {
         words: ["backup", "run"],
         arguments: " [-- COMMAND]",
         about: "Take a backup, or run COMMAND, if this host has the primary",
         options: &["if-due", "full", "COMMAND"],
+    },
+    Action {
+        words: ["backup", "verify"],
+        arguments: "",
+        about: "Test the backups: compare all checksums, and restore the last one into a temporary directory",
+        options: &["if-due", "into", "repo"],
     },
 ];
 

@@ -32,8 +32,8 @@ const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 const SUMMARIES: [Summary; 36] = [
     Summary(
         "backup",
-        "[OPTIONS] enable | list | run [-- COMMAND]",
-        "Turn on daily backups with pgBackRest, list them, or take one",
+        "[OPTIONS] enable | list | run [-- COMMAND] | verify",
+        "Turn on daily backups with pgBackRest, list them, take one, or test a restore",
     ),
     Summary(
         CHECK,

@@ -36,6 +36,13 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             "Lifetime of each host certificate, also after a renewal (default: 3650). The CAs and the replication certificate last until `rekey` replaces them",
         )
     };
+    let repo = || {
+        value(
+            "repo",
+            "NUMBER",
+            "Read this repository of pgbackrest.conf (default: the first)",
+        )
+    };
     let target = || {
         vec![
             value(
@@ -66,7 +73,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             value(
                 "timeline",
                 "NUMBER",
-                "The timeline of the target, if an earlier restore has discarded it",
+                "The timeline of the target, if the archive has several histories",
             ),
         ]
     };
@@ -144,6 +151,8 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "restore",
                     "Take the data and the settings from the stanza CLUSTER_NAME of pgBackRest",
                 ),
+                value("stanza", "NAME", "With --restore: the stanza, if the copy has another name than the original").requires("restore"),
+                repo().requires("restore"),
             ],
             target(),
             new_host(),
@@ -188,7 +197,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         "backup" => vec![
             choice(
                 Arg::new("ACTION").required(true),
-                &["enable", "list", "run"],
+                &["enable", "list", "run", "verify"],
             ),
             program(),
             value(
@@ -198,8 +207,11 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             ),
             flag(
                 "if-due",
-                "run: succeed without a backup on a standby, or if none is due",
+                "run, verify: do nothing if it is not due, or if another member is responsible",
             ),
+            value("verify", "DAY", "enable: test a restore each week on this day, such as sunday; or never"),
+            path("into", "verify: put the copy there instead of beside the data directory"),
+            repo(),
             flag(
                 "full",
                 "run: take a full backup, also if a differential one is possible",
@@ -226,6 +238,8 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "replace",
                     "Replace the cluster's data. Later commits are lost",
                 ),
+                repo(),
+                flag("dry-run", "Print the backup and the timeline that a restore would use, and change nothing"),
                 flag("abort", "Undo an interrupted --replace"),
                 force(),
             ],

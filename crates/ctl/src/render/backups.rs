@@ -33,7 +33,11 @@ pub(crate) fn backup_table(backups: &[Backup], format: Format) -> String {
             json!(it.timeline),
             size(it.database_bytes),
             size(it.stored_bytes),
-            json!(if it.is_damaged { "damaged pages" } else { "" }),
+            json!(match (it.is_broken, it.is_damaged) {
+                (true, _) => "missing or damaged files",
+                (_, true) => "damaged pages",
+                _ => "",
+            }),
         ]
     };
     write_rows(

@@ -1,5 +1,7 @@
 //! The backups of a stanza, and the one that is due.
 
+use std::collections::BTreeSet;
+
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Lsn, Timeline};
 use serde_json::Value;
@@ -12,21 +14,23 @@ const FULL_MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
 /// PostgreSQL's default.
 const USUAL_SEGMENT_SIZE: u64 = 16 << 20;
 
-/// The content of a stanza in the first repository, where pgBackRest writes its backups.
+/// The content of a stanza in one repository.
 #[derive(Clone, Debug)]
 pub struct Catalog {
-    pub(super) repository: u64,
+    pub repository: u64,
     /// The system identifier for which the stanza accepts WAL.
     pub(super) system: String,
     /// The directory of that WAL.
     pub archive: String,
     /// The oldest first.
     pub backups: Vec<Backup>,
+    /// The known damage, as in [`primacy_model::BackupResults::damaged`].
+    pub(super) damaged: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Backup {
-    pub(super) repository: u64,
+    pub repository: u64,
     pub label: String,
     /// `full`, `diff`, or `incr`.
     pub kind: String,
@@ -47,6 +51,17 @@ pub struct Backup {
     pub stored_bytes: u64,
     /// pgBackRest has found pages with a wrong checksum in it.
     pub is_damaged: bool,
+    /// The earlier backups whose files it needs.
+    pub(super) references: Vec<String>,
+    /// Files that it needs are missing or damaged. Only [`Catalog::examine`] finds that.
+    pub is_broken: bool,
+}
+
+impl Backup {
+    /// Returns the labels of the backups from which a restore reads.
+    pub fn parts(&self) -> impl Iterator<Item = &String> {
+        self.references.iter().chain([&self.label])
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +108,8 @@ impl Catalog {
                 database_bytes: it["info"]["size"].as_u64()?,
                 stored_bytes: it["info"]["repository"]["delta"].as_u64()?,
                 is_damaged: it["error"] == true,
+                references: serde_json::from_value(it["reference"].clone()).unwrap_or_default(),
+                is_broken: false,
             })
         };
         let backups = stanza["backup"]
@@ -105,6 +122,7 @@ impl Catalog {
             system: last["system-id"].to_string(),
             archive: archive(last)?,
             backups: backups.filter_map(backup).collect(),
+            damaged: BTreeSet::new(),
         })
     }
 
@@ -135,8 +153,21 @@ impl Catalog {
         sizes.find(fits).unwrap_or(USUAL_SEGMENT_SIZE)
     }
 
-    /// Returns the backups of a server's data since its last upgrade or restore.
+    /// Returns the usable backups of a server's data since its last upgrade or restore.
     pub fn current(&self, system: &str, lineage: &Lineage) -> Vec<&Backup> {
+        let mut backups = self.taken_of(system, lineage);
+        backups.retain(|it| !it.is_broken);
+        backups
+    }
+
+    /// Returns the last backup of a server's data, if it is broken.
+    pub fn broken_last(&self, system: &str, lineage: &Lineage) -> Option<&Backup> {
+        self.taken_of(system, lineage)
+            .pop()
+            .filter(|it| it.is_broken)
+    }
+
+    fn taken_of(&self, system: &str, lineage: &Lineage) -> Vec<&Backup> {
         let first = lineage.restores().last().map(|it| it.to);
         let is_current = |it: &&Backup| {
             it.system == system
@@ -147,13 +178,14 @@ impl Catalog {
         self.backups.iter().filter(is_current).collect()
     }
 
-    /// Returns whether no backup has ended since this minute of the day last came.
+    /// Returns whether no backup has ended since this minute of the day last came, or the last one is broken.
     pub fn is_due(&self, system: &str, lineage: &Lineage, daily: u16, now: Timestamp) -> bool {
         let scheduled =
             now.as_second() - (now.as_second() - 60 * i64::from(daily)).rem_euclid(86_400);
         self.current(system, lineage)
             .iter()
             .all(|it| it.end.as_second() < scheduled)
+            || self.broken_last(system, lineage).is_some()
     }
 
     /// Returns whether backups may expire. For a week after a restore or an upgrade, a second attempt may need any of them. While the
@@ -161,7 +193,7 @@ impl Catalog {
     pub fn may_expire(&self, system: &str, lineage: &Lineage, now: Timestamp) -> bool {
         let current = self.current(system, lineage);
         let is_old = |it: &&Backup| now.duration_since(it.start) >= FULL_MAX_AGE;
-        (current.len() == self.backups.len() || current.iter().any(is_old))
+        (self.taken_of(system, lineage).len() == self.backups.len() || current.iter().any(is_old))
             && current.last().is_some_and(|it| !it.is_damaged)
     }
 
@@ -170,6 +202,7 @@ impl Catalog {
             .backups
             .iter()
             .rfind(|it| it.kind == "full")
+            .filter(|_| self.broken_last(system, lineage).is_none())
             .filter(|it| now.duration_since(it.start) < FULL_MAX_AGE);
         match base.is_some_and(|base| {
             self.current(system, lineage)

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::time::Instant;
 
+use super::repository::run_with_code;
 use super::{Backup, Places, Repository, RestorePlan, Stage, run};
 use crate::foreign_timeline::history_file;
 use crate::recovery::quote;
@@ -37,6 +38,21 @@ const PLAIN: [&str; 8] = [
     "--reset-db-exclude",
     "--reset-archive-mode",
 ];
+
+/// pgBackRest's exit codes for a wrong checksum, a wrong format, a short file, a missing file, and a failed decryption.
+const DAMAGE_CODES: [i32; 5] = [26, 29, 42, 55, 95];
+
+pub enum FetchError {
+    /// A file of the backup, or of one that it refers to, is missing or damaged.
+    Damage(Error),
+    Other(Error),
+}
+
+impl From<Error> for FetchError {
+    fn from(error: Error) -> Self {
+        FetchError::Other(error)
+    }
+}
 
 pub struct RestoredCopy {
     pub directory: PathBuf,
@@ -177,7 +193,7 @@ impl RestoredCopy {
         repository: &Repository,
         plan: &RestorePlan,
         maps_tablespaces: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), FetchError> {
         let has_files = self.stage(&plan.backup).is_some();
         let create = || {
             let directory = |path: &Path| match has_files {
@@ -212,8 +228,13 @@ impl RestoredCopy {
             )
         }));
         command.arg("restore").stdin(marker);
-        run(command).await?;
-        self.record(&plan.backup, Stage::Fetched)
+        match run_with_code(command).await {
+            Ok(_) => Ok(self.record(&plan.backup, Stage::Fetched)?),
+            Err((error, Some(code))) if DAMAGE_CODES.contains(&code) => {
+                Err(FetchError::Damage(error))
+            }
+            Err((error, _)) => Err(error.into()),
+        }
     }
 
     fn path_option(&self) -> String {
@@ -275,8 +296,13 @@ impl RestoredCopy {
                 fork.timeline.0
             );
         }
-        let fetch =
-            repository.shell_line(&[&self.path_option(), "--no-archive-async", "archive-get"]);
+        let (path, number) = (
+            self.path_option(),
+            format!("--repo={}", plan.backup.repository),
+        );
+        let mut arguments = vec![path.as_str(), "--no-archive-async", "archive-get"];
+        arguments.extend(plan.uses_one_repository.then_some(number.as_str()));
+        let fetch = repository.shell_line(&arguments);
         script + &format!("esac\nexec {fetch} \"$1\" \"$2\"\n")
     }
 
@@ -328,6 +354,7 @@ impl Server {
         self.in_data_dir("looking for restored copies", deadline, |data_dir| {
             let places = [
                 data_dir.with_added_extension("beside"),
+                data_dir.with_added_extension("verify"),
                 Places::of(data_dir)?.copy.directory,
             ];
             let copies = places

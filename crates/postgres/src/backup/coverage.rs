@@ -24,10 +24,20 @@ pub const GAP_DELAY: Duration = Duration::from_secs(30);
 /// The number of files at an end that are searched for a commit one by one. An idle server writes up to two without one.
 const DENSE_SEARCH: u64 = 4;
 
+/// Returns the distances from an end at which files are searched for a commit.
+pub(super) fn distances() -> impl Iterator<Item = u64> {
+    std::iter::successors(Some(0), |it: &u64| match *it < DENSE_SEARCH {
+        true => Some(it + 1),
+        false => it.checked_mul(2),
+    })
+}
+
 /// The names in the directory of one system's WAL.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Listing {
     pub(super) files: BTreeSet<WalFile>,
+    /// Those of them that have no content.
+    pub(super) empty: BTreeSet<WalFile>,
     /// When each history file was stored.
     pub(super) stored_at: BTreeMap<Timeline, Timestamp>,
 }
@@ -40,7 +50,7 @@ pub struct Period {
     pub timeline: Timeline,
 }
 
-/// Files that the archive lacks, although it has later ones.
+/// Files that the archive lacks, although it has later ones. An empty or damaged file counts as missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
     Files { first: WalFile, last: WalFile },
@@ -73,6 +83,8 @@ pub struct Coverage {
     last_files: BTreeMap<Timeline, WalFile>,
     /// The numbers of the archived segments.
     runs: Vec<Range<u64>>,
+    /// The number after that of the last segment, even if that one is empty or damaged.
+    listed_end: u64,
     /// The results of [`Coverage::searches`].
     pub(super) tails: BTreeMap<Lsn, Tail>,
 }
@@ -85,8 +97,11 @@ impl Coverage {
         listing: &Listing,
     ) -> Self {
         let size = catalog.segment_size(archive);
-        let numbers = (listing.files.iter())
-            .filter(|it| lineage.file(it.segment(size), size) == **it)
+        let own = (listing.files.iter()).filter(|it| lineage.file(it.segment(size), size) == **it);
+        let listed_end = own.clone().map(|it| it.segment(size) + 1).max();
+        let damaged = catalog.damaged_files(archive);
+        let numbers = own
+            .filter(|it| !listing.empty.contains(it) && !damaged.contains(it))
             .map(|it| it.segment(size));
         let runs = numbers
             .sorted()
@@ -95,10 +110,11 @@ impl Coverage {
                 true => Ok(a.start..b.end),
                 false => Err((a, b)),
             });
-        let backups =
-            (catalog.backups.iter()).filter(|it| it.archive == archive && lineage.contains(it));
+        let backups = (catalog.backups.iter())
+            .filter(|it| it.archive == archive && !it.is_broken && lineage.contains(it));
         Coverage {
             runs: runs.collect(),
+            listed_end: listed_end.unwrap_or(0),
             last_files: listing.files.iter().map(|it| (it.timeline, *it)).collect(),
             backups: backups.cloned().collect(),
             segment_size: size,
@@ -129,7 +145,9 @@ impl Coverage {
         let first = (self.runs.iter().find(|it| it.contains(&start))).map_or(start, |it| it.end);
         // The history and the backups prove that files are missing at the end.
         let ends = self.backups.iter().map(|it| it.last_file.segment(size) + 1);
-        let known = ends.fold(self.lineage.begin().0 / size, u64::max);
+        let known = ends
+            .fold(self.lineage.begin().0 / size, u64::max)
+            .max(self.listed_end);
         let next = (self.runs.iter().find(|it| it.start > first)).map_or(known, |it| it.start);
         (first < next).then(|| Gap::Files {
             first: self.file(first),
@@ -189,12 +207,7 @@ impl Coverage {
                 .chain([self.end_of(&chain)])
             {
                 let last = (limit.0 - 1) / self.segment_size;
-                let distances =
-                    std::iter::successors(Some(0), |it: &u64| match *it < DENSE_SEARCH {
-                        true => Some(it + 1),
-                        false => it.checked_mul(2),
-                    });
-                let sampled = distances.map_while(|it| last.checked_sub(it));
+                let sampled = distances().map_while(|it| last.checked_sub(it));
                 // `backup run` commits after each backup.
                 let after_backups = chain
                     .backups

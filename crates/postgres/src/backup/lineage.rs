@@ -45,7 +45,7 @@ impl Lineage {
         self.history.last().map_or(Lsn::ZERO, |it| it.switch_lsn)
     }
 
-    fn end_of(&self, ancestor: Timeline) -> Option<Lsn> {
+    pub(super) fn end_of(&self, ancestor: Timeline) -> Option<Lsn> {
         crate::history::end_of(&self.history, ancestor)
     }
 
@@ -86,6 +86,11 @@ impl Lineage {
     pub fn continued(&self) -> impl Iterator<Item = Timeline> {
         let ancestors = self.history.iter().map(|it| it.timeline);
         ancestors.filter(|it| self.restores().all(|restore| restore.from != *it))
+    }
+
+    /// Returns the timeline that the last restore has begun.
+    pub fn last_restored(&self) -> Option<Timeline> {
+        self.restores().last().map(|it| it.to)
     }
 
     /// Returns whether one of these timelines is later than `timeline`, and began with a restore.

@@ -1,10 +1,12 @@
 //! Backups with pgBackRest: its repository, what can be restored from it, the choice of the next backup, and the replay of a copy.
 //!
-//! The repository is the only state. [`catalog`], [`lineage`], [`coverage`], and [`plan`] decide from its content, without I/O.
+//! [`catalog`], [`lineage`], [`coverage`], and [`plan`] decide from the repository's content and its known [`damage`], without I/O.
 
+mod branches;
 mod catalog;
 mod copy;
 mod coverage;
+mod damage;
 mod dropped;
 mod exchange;
 mod lineage;
@@ -19,8 +21,9 @@ mod stage;
 mod tests;
 mod wal_file;
 
+pub use branches::Branch;
 pub use catalog::{Backup, BackupKind, Catalog};
-pub use copy::{RestoredCopy, tablespaces};
+pub use copy::{FetchError, RestoredCopy, tablespaces};
 pub use coverage::{Coverage, GAP_DELAY, Gap, Period};
 pub use exchange::{Data, Directories, Places, Presence};
 pub use lineage::Lineage;

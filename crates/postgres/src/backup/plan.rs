@@ -44,20 +44,37 @@ pub struct RestorePlan {
     pub last_commit: Option<Timestamp>,
     /// The target is a time in a restorable period, so WAL that is not archived yet does not matter.
     pub is_in_period: bool,
+    /// The last earlier backup that leads to the target, and shares no file with this one.
+    pub alternative: Option<String>,
+    /// The WAL comes only from the backup's repository.
+    pub uses_one_repository: bool,
     /// For each earlier timeline, the first file that is not part of this one.
     pub(super) forks: Vec<WalFile>,
     segment_size: u64,
 }
 
 impl RestorePlan {
+    /// Returns the files at which a replay may have failed. `last` is the last one that it has fetched.
+    pub(super) fn suspects(&self, last: Option<WalFile>) -> [WalFile; 2] {
+        let (last, size) = (last.unwrap_or(self.backup.first_file), self.segment_size);
+        [last, self.file(last.segment(size) + 1)]
+    }
+
+    fn file(&self, segment: u64) -> WalFile {
+        let size = self.segment_size;
+        let ancestor = self.forks.iter().find(|it| segment < it.segment(size));
+        WalFile::of_segment(
+            ancestor.map_or(self.timeline, |it| it.timeline),
+            segment,
+            size,
+        )
+    }
+
     /// Returns the file that replay reads before this one, unless this one has the end of the backup.
     pub(super) fn file_before(&self, file: WalFile) -> Option<WalFile> {
         let size = self.segment_size;
         let segment = file.segment(size).checked_sub(1)?;
-        let ancestor = self.forks.iter().find(|it| segment < it.segment(size));
-        let timeline = ancestor.map_or(self.timeline, |it| it.timeline);
-        (segment >= self.backup.last_file.segment(size))
-            .then(|| WalFile::of_segment(timeline, segment, size))
+        (segment >= self.backup.last_file.segment(size)).then(|| self.file(segment))
     }
 }
 
@@ -202,7 +219,13 @@ impl Coverage {
         let tail = tail.filter(|it| wanted.is_end() && !it.is_partial);
         let covers =
             |it: &Period| matches!(wanted, Target::Time(time) if (it.from..=it.to).contains(time));
+        let earlier = chain_of(backup).into_iter().flat_map(|it| &it.backups);
+        let mut earlier = earlier.filter(|it| it.end < backup.end && !it.is_damaged);
+        let alternative =
+            earlier.rfind(|it| it.parts().all(|part| backup.parts().all(|own| own != part)));
         Ok(RestorePlan {
+            alternative: alternative.map(|it| it.label.clone()),
+            uses_one_repository: false,
             is_in_period: self.periods().iter().any(covers),
             last_commit: tail.and_then(|it| it.found.last_commit).map(|it| it.at),
             backup: backup.clone(),

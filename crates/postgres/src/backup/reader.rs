@@ -29,15 +29,21 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(600);
 const COMPLETE_LISTING_RATIO: u32 = 1000;
 
 /// The number of directories that are listed at the same time.
-const PARALLEL_LISTINGS: usize = 4;
+pub(super) const PARALLEL_LISTINGS: usize = 4;
+
+/// A file or directory in the output of `repo-ls`.
+#[derive(serde::Deserialize)]
+pub(super) struct Entry {
+    pub(super) size: Option<u64>,
+}
 
 pub struct ArchiveReader {
     repository: Repository,
     /// Such as `15-1`.
     pub archive: String,
     repository_option: String,
-    segment_size: u64,
-    listing: Listing,
+    pub(super) segment_size: u64,
+    pub(super) listing: Listing,
     /// The first possible file of each directory.
     directories: BTreeSet<WalFile>,
     next_complete_listing: Instant,
@@ -75,6 +81,7 @@ impl ArchiveReader {
         let mut reader = Self::open(repository, catalog, &catalog.archive).await?;
         if let Some(earlier) = earlier.filter(|it| it.path("") == reader.path("")) {
             reader.listing.files = earlier.listing.files;
+            reader.listing.empty = earlier.listing.empty;
             (reader.listing.files)
                 .retain(|it| reader.directories.contains(&WalFile { low: 0, ..*it }));
             reader.next_complete_listing = earlier.next_complete_listing;
@@ -123,36 +130,55 @@ impl ArchiveReader {
         Ok(())
     }
 
-    async fn names_in(&self, directory: WalFile) -> Result<String, Error> {
+    /// Returns the WAL files below a path, each with its stored name and its size.
+    pub(super) async fn files_in(
+        &self,
+        directory: Option<WalFile>,
+    ) -> Result<Vec<(WalFile, String, u64)>, Error> {
+        let below = directory.map(WalFile::directory).unwrap_or_default();
         let arguments = [
             "repo-ls",
             &self.repository_option,
-            &self.path(&directory.directory()),
+            "--output=json",
+            "--recurse",
+            &self.path(&below),
         ];
-        self.repository.read(&arguments).await
+        let text = match directory {
+            Some(_) => self.repository.read(&arguments).await?,
+            None => {
+                self.repository
+                    .read_within(&arguments, BULK_TIMEOUT)
+                    .await?
+            }
+        };
+        let entries: BTreeMap<String, Entry> =
+            serde_json::from_str(&text).map_err(|it| self.unreadable(&below, it))?;
+        let file = |(name, entry): (String, Entry)| {
+            // A link has no size.
+            Some((
+                WalFile::of_stored(name.rsplit('/').next()?)?,
+                name,
+                entry.size.unwrap_or(1),
+            ))
+        };
+        Ok(entries.into_iter().filter_map(file).collect())
+    }
+
+    /// Replaces the files of the directories that were listed.
+    fn update(&mut self, was_listed: impl Fn(WalFile) -> bool, files: &[(WalFile, String, u64)]) {
+        for known in [&mut self.listing.files, &mut self.listing.empty] {
+            known.retain(|it| !was_listed(WalFile { low: 0, ..*it }));
+        }
+        self.listing.files.extend(files.iter().map(|it| it.0));
+        (self.listing.empty).extend(files.iter().filter(|it| it.2 == 0).map(|it| it.0));
     }
 
     /// Lists the files. With `since`, the result is valid only from the start of that backup on.
     pub async fn list_files(&mut self, since: Option<&Backup>) -> Result<(), Error> {
-        let files = |text: &str| {
-            Vec::from_iter(
-                text.lines()
-                    .filter_map(|it| WalFile::of_stored(it.rsplit('/').next()?)),
-            )
-        };
         let began = Instant::now();
         if since.is_none() && began >= self.next_complete_listing {
-            let arguments = [
-                "repo-ls",
-                &self.repository_option,
-                "--recurse",
-                &self.path(""),
-            ];
-            let text = self
-                .repository
-                .read_within(&arguments, BULK_TIMEOUT)
-                .await?;
-            self.listing.files = files(&text).into_iter().collect();
+            let files = self.files_in(None).await?;
+            self.update(|_| true, &files);
             self.next_complete_listing = began + began.elapsed() * COMPLETE_LISTING_RATIO;
             return Ok(());
         }
@@ -173,15 +199,12 @@ impl ArchiveReader {
                 })
         };
         let open = BTreeSet::from_iter(self.directories.iter().copied().filter(is_open));
-        let listings = Vec::from_iter(open.iter().map(|it| self.names_in(*it)));
-        let texts: Vec<String> = stream::iter(listings)
+        let listings = Vec::from_iter(open.iter().map(|it| self.files_in(Some(*it))));
+        let files: Vec<Vec<_>> = stream::iter(listings)
             .buffered(PARALLEL_LISTINGS)
             .try_collect()
             .await?;
-        (self.listing.files).retain(|it| !open.contains(&WalFile { low: 0, ..*it }));
-        self.listing
-            .files
-            .extend(texts.iter().flat_map(|it| files(it)));
+        self.update(|it| open.contains(&it), &files.concat());
         Ok(())
     }
 
@@ -271,14 +294,10 @@ impl ArchiveReader {
     }
 
     /// Streams the file, and stops at its last record. `archive-get` would need a data directory of the same system, and room for the file.
-    async fn summarize(&self, file: WalFile, limit: Lsn) -> io::Result<Summary> {
-        let names = self.names_in(file).await.map_err(io::Error::other)?;
-        let name = names
-            .lines()
-            .find(|it| WalFile::of_stored(it) == Some(file));
-        let name = name
-            .ok_or_else(|| io::Error::other("it has disappeared"))?
-            .to_owned();
+    pub(super) async fn summarize(&self, file: WalFile, limit: Lsn) -> io::Result<Summary> {
+        let files = self.files_in(Some(file)).await.map_err(io::Error::other)?;
+        let (_, name, _) = (files.into_iter().find(|it| it.0 == file))
+            .ok_or_else(|| io::Error::other("it has disappeared"))?;
         let path = self.path(&format!("{}/{name}", file.directory()));
         let mut command = self
             .repository

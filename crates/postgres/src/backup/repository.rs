@@ -6,6 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use itertools::Itertools;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -32,6 +34,8 @@ pub struct Repository {
     pub stanza: String,
     /// `archive_command` writes to this stanza.
     pub is_archive: bool,
+    /// The number of the repository to read. The default is the first one, where pgBackRest writes its backups.
+    number: Option<u64>,
 }
 
 impl Repository {
@@ -42,7 +46,13 @@ impl Repository {
             options: vec![format!("--stanza={scope}")],
             stanza: scope.into(),
             is_archive: false,
+            number: None,
         })
+    }
+
+    #[must_use]
+    pub fn numbered(self, number: Option<u64>) -> Self {
+        Repository { number, ..self }
     }
 
     fn of_command(command: &str) -> Option<Self> {
@@ -71,6 +81,7 @@ impl Repository {
             options,
             stanza,
             is_archive: true,
+            number: None,
         })
     }
 
@@ -110,13 +121,20 @@ impl Repository {
 
     /// Prepares a command for [`run`].
     pub fn command(&self, arguments: &[&str]) -> Command {
+        self.command_with_log("warn", arguments)
+    }
+
+    pub(super) fn command_with_log(&self, level: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os().filter(|(name, value)| is_withheld(name, value)) {
             command.env_remove(name);
         }
         command
             .args(&self.options)
-            .args(["--log-level-console=off", "--log-level-stderr=warn"])
+            .args([
+                "--log-level-console=off",
+                &format!("--log-level-stderr={level}"),
+            ])
             .args(arguments)
             .stdin(Stdio::null());
         command
@@ -165,10 +183,21 @@ impl Repository {
 
     /// Returns `None` if the stanza does not exist.
     pub async fn catalog(&self) -> Result<Option<Catalog>, Error> {
+        Self::catalog_in(&self.info().await?)
+    }
+
+    async fn info(&self) -> Result<Value, Error> {
+        let number = self.number.map(|it| format!("--repo={it}"));
+        let mut arguments = vec!["info", "--output=json"];
+        arguments.extend(number.as_deref());
         let stanzas: Value =
-            serde_json::from_str(&self.read(&["info", "--output=json"]).await?).unwrap_or_default();
-        let status = &stanzas[0]["repo"][0]["status"];
-        match (Catalog::parse(&stanzas[0]), status["code"].as_u64()) {
+            serde_json::from_str(&self.read(&arguments).await?).unwrap_or_default();
+        Ok(stanzas[0].clone())
+    }
+
+    fn catalog_in(stanza: &Value) -> Result<Option<Catalog>, Error> {
+        let status = &stanza["repo"][0]["status"];
+        match (Catalog::parse(stanza), status["code"].as_u64()) {
             (Some(catalog), _) => Ok(Some(catalog)),
             // The stanza has no directory, or an empty one.
             (None, Some(1 | 3)) => Ok(None),
@@ -185,18 +214,71 @@ impl Repository {
     }
 
     pub async fn existing_catalog(&self) -> Result<Catalog, Error> {
-        let missing = || {
-            Error::NotPossible(format!(
+        let stanza = self.info().await?;
+        let reason = match Self::catalog_in(&stanza) {
+            Ok(Some(catalog)) => return Ok(catalog),
+            Ok(None) => format!(
                 "the repository in pgbackrest.conf has no stanza {}",
                 self.stanza
-            ))
+            ),
+            Err(error) => error.to_string(),
         };
-        self.catalog().await?.ok_or_else(missing)
+        let last = stanza["backup"].as_array().and_then(|it| it.last());
+        Err(Error::NotPossible(
+            match last.map(|it| &it["database"]["repo-key"]) {
+                Some(other) => format!(
+                    "repo{}: {reason}. repo{other} has backups: to list or restore them, add `--repo {other}`",
+                    stanza["repo"][0]["key"]
+                ),
+                None => reason,
+            },
+        ))
+    }
+
+    /// Fails if this user cannot write to a local directory that archiving or a backup needs. An object store is not tested, because
+    /// pgBackRest has no public command that writes to it from a standby.
+    pub async fn require_writable(&self, catalog: &Catalog) -> Result<(), Error> {
+        let root = self
+            .option("archive-push", "repo-path")
+            .await?
+            .unwrap_or("/var/lib/pgbackrest".into());
+        let locks = self
+            .option("backup", "lock-path")
+            .await?
+            .unwrap_or("/tmp/pgbackrest".into());
+        let mut directories = vec![locks];
+        let kind = self.option("archive-push", "repo-type").await?;
+        if kind.is_none_or(|it| it == "posix" || it == "cifs") {
+            directories.push(format!(
+                "{root}/archive/{}/{}",
+                self.stanza, catalog.archive
+            ));
+            directories.push(format!("{root}/backup/{}", self.stanza));
+        }
+        let test = tokio::task::spawn_blocking(move || {
+            directories
+                .iter()
+                .try_for_each(|it| match access(it.as_str(), Access::WRITE_OK) {
+                    Ok(()) | Err(Errno::NOENT) => Ok(()),
+                    Err(error) => Err(Error::NotPossible(format!("cannot write to {it}: {error}"))),
+                })
+        });
+        match tokio::time::timeout(READ_TIMEOUT, test).await {
+            Ok(Ok(result)) => result,
+            _ => Err(Error::deadline("the test of the repository's directories")),
+        }
     }
 }
 
 /// Runs a program, and returns its output and its warnings. Dropping the future kills the program.
-pub async fn run(mut command: Command) -> Result<(String, String), Error> {
+pub async fn run(command: Command) -> Result<(String, String), Error> {
+    run_with_code(command).await.map_err(|it| it.0)
+}
+
+/// Like [`run`], and also returns the exit code of a failure.
+pub(super) async fn run_with_code(
+    mut command: Command,
+) -> Result<(String, String), (Error, Option<i32>)> {
     let program = command.as_std().get_program().display().to_string();
     // The user who runs it may have no access to the operator's directory.
     command
@@ -206,7 +288,10 @@ pub async fn run(mut command: Command) -> Result<(String, String), Error> {
         .kill_on_drop(true);
     let output = async { spawn(command).await?.wait_with_output().await }.await;
     let output = output.map_err(|error| {
-        Error::NotPossible(format!("cannot run {program}: {error}. Install it"))
+        (
+            Error::NotPossible(format!("cannot run {program}: {error}. Install it")),
+            None,
+        )
     })?;
     let [printed, errors] =
         [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
@@ -216,11 +301,12 @@ pub async fn run(mut command: Command) -> Result<(String, String), Error> {
     // pgBackRest reports an error in its configuration before it has read the levels of its log.
     let text = errors + &printed;
     let error = text.split_once("ERROR: ").map_or(text.as_str(), |it| it.1);
-    Err(Error::NotPossible(format!(
+    let text = format!(
         "{program} has failed ({}): {}",
         output.status,
         summary(error)
-    )))
+    );
+    Err((Error::NotPossible(text), output.status.code()))
 }
 
 /// Omits the requests and responses that pgBackRest quotes, and the line of its file that it cannot parse: they may contain secrets.

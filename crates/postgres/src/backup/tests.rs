@@ -26,6 +26,8 @@ fn catalog(rows: &[(&str, &str, u32, u64)]) -> Catalog {
         start_position: Lsn(segment * SIZE + 0x28),
         end_position: Lsn(segment * SIZE + 0x100),
         is_damaged: false,
+        references: Vec::new(),
+        is_broken: false,
         start: at(end),
         end: at(end),
         database_bytes: 1,
@@ -36,6 +38,7 @@ fn catalog(rows: &[(&str, &str, u32, u64)]) -> Catalog {
         system: "7".into(),
         archive: "15-1".into(),
         backups: rows.iter().map(backup).collect(),
+        damaged: Default::default(),
     }
 }
 
@@ -109,6 +112,7 @@ fn coverage(
     });
     let listing = Listing {
         files: files.collect(),
+        empty: Default::default(),
         stored_at: stored_at
             .iter()
             .map(|it| (Timeline(it.0), at(it.1)))
@@ -419,5 +423,55 @@ fn the_stanza_is_that_of_the_archive_command() {
             Repository::new("shop", command).archive_command(),
             format!("{expected} archive-push %p")
         );
+    }
+}
+
+#[test]
+fn a_broken_last_backup_makes_a_full_one_due() {
+    let mut catalog = catalog(&[("02 03:10", "full", 1, 0x10), ("02 04:10", "diff", 1, 0x20)]);
+    catalog.backups[1].is_broken = true;
+    let (lineage, now) = (lineage(1, ""), at("02 12:00"));
+    assert!(catalog.is_due("7", &lineage, 180, now));
+    assert_eq!(catalog.next_kind("7", &lineage, now), BackupKind::Full);
+}
+
+#[test]
+fn only_an_explicit_result_of_verify_counts() {
+    let catalog = catalog(&[("01 03:10", "full", 1, 2), ("02 03:10", "diff", 1, 6)]);
+    let line = |it| {
+        format!(
+            "INFO: invalid checksum '15-1/0000000100000000/00000001{it:016}-{:040}.gz'\n",
+            0
+        )
+    };
+    let log = [1, 4, 3, 7].map(line).concat();
+    for (report, log, expected) in [
+        (
+            "status: ok\n  backup: 02 03:10, status: in-progress",
+            "",
+            Some(""),
+        ),
+        (
+            "status: error\n  backup: expired, status: invalid",
+            "",
+            Some(""),
+        ),
+        (
+            "status: error\n  backup: 02 03:10, status: invalid",
+            "",
+            Some("02 03:10"),
+        ),
+        (
+            "status: error",
+            &log,
+            Some("15-1/000000010000000000000003 15-1/000000010000000000000007"),
+        ),
+        ("status: error", "", None),
+        ("", "", None),
+    ] {
+        let found = catalog
+            .damage_in(report, log)
+            .map(|it| Vec::from_iter(it).join(" "));
+        assert_eq!(found.as_deref(), expected, "{report}");
     }
 }

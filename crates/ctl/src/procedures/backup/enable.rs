@@ -1,13 +1,16 @@
 //! `backup enable`. Each step can be repeated.
 
+use jiff::Timestamp;
+use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
+use primacy_config::BackupConfig;
 use primacy_model::NO_ARCHIVE;
 use primacy_model::{Cluster, Timeline};
-use primacy_postgres::backup::{self, ArchiveReader, BackupKind, Catalog, Repository};
+use primacy_postgres::backup::{self, ArchiveReader, BackupKind, Catalog, Repository, utc};
 use serde_json::json;
 
-use super::{Primary, not_primary, take};
+use super::{Primary, examined_catalog, not_primary, take};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -22,6 +25,14 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     )?;
     let daily = daily.ok_or_else(|| context.options.invalid("Missing option '--daily'."))?;
     let time = format!("{:02}:{:02}", daily / 60, daily % 60);
+    let verify = context.options.parsed(
+        "verify",
+        "a day of the week, such as sunday, or never",
+        |it| match it {
+            "never" => Some(None),
+            day => BackupConfig::weekday(day).map(Some),
+        },
+    )?;
     let (_lock, progress) = (host::lock(member.parent())?, Progress::of(context));
     let cluster = member.refresh().await?;
     let primary = Primary::find(member, &cluster)
@@ -48,8 +59,12 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
             "pgbackrest.conf has no retention, so the repository would grow forever. For two weeks, add the lines repo1-retention-full-type=time and repo1-retention-full=14"
         );
     }
-    match repository.catalog().await? {
-        Some(catalog) => take_over(context, &repository, &catalog, &primary).await?,
+    let (catalog, before) = (repository.catalog().await?, global_config(&cluster).backup);
+    let mut has_changed = catalog.is_none();
+    match catalog {
+        Some(catalog) => {
+            take_over(context, member, &catalog, &primary, before.daily.is_some()).await?
+        }
         None => drop(backup::run(repository.command(&["stanza-create"])).await?),
     }
     require_on_all_members(member, &cluster, &primary).await?;
@@ -68,7 +83,13 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
         );
     }
 
-    let mut patch = json!({"backup": {"daily": time}});
+    let mut patch = json!(null);
+    if before.daily != Some(daily) {
+        patch["backup"]["daily"] = json!(time);
+    }
+    if let Some(day) = verify.filter(|day| day.map(|it| it.0) != before.verify) {
+        patch["backup"]["verify"] = json!(day.map(|it| it.1));
+    }
     if !repository.is_archive {
         patch["postgresql"]["parameters"]["archive_command"] = repository.archive_command().into();
     }
@@ -82,8 +103,11 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
         patch["postgresql"]["recovery_conf"]["restore_command"] =
             repository.restore_command(&[]).into();
     }
-    archive_histories(member, &repository, &primary).await?;
-    member.patch_config(patch).await?;
+    has_changed |= archive_histories(member, &repository, &primary).await?;
+    if !patch.is_null() {
+        has_changed = true;
+        member.patch_config(patch).await?;
+    }
     progress.wait(Some(AGENT_TIMEOUT), async || {
         let is_in_effect = Repository::new("", &value(&session, "SHOW archive_command").await?).is_archive;
         Ok(Probe::ready_if(is_in_effect, "the new archive_command is not in effect: remove it from the members' files, and from ALTER SYSTEM"))
@@ -92,17 +116,22 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
 
     // Earlier backups do not lead across a time without archiving.
     if !repository.is_archive
-        || repository
-            .existing_catalog()
+        || examined_catalog(member, &cluster)
             .await?
             .current(&primary.system, &primary.lineage)
             .is_empty()
     {
+        has_changed = true;
         take(context, member, &cluster, &primary, BackupKind::Full).await?;
     }
     context.print(format!(
         "WAL is archived, and the leader takes a backup each day at {time} UTC."
     ))?;
+    if let Some((_, day)) = verify.flatten() {
+        context.print(format!(
+            "A restore is tested within 15 minutes if none has been, and then once a week ({day})."
+        ))?;
+    }
     if !context.has_own_authorities() {
         context.print(
             "For that, run `systemctl enable --now primacy-backup.timer` on every member.",
@@ -110,16 +139,22 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     }
     context.print(
         "Keep a copy of pgbackrest.conf outside the cluster: no restore is possible without it.",
-    )
+    )?;
+    if !has_changed {
+        context.print("Nothing changed.")?;
+    }
+    Ok(())
 }
 
 /// Decides whether this cluster may write to a stanza that exists.
 async fn take_over(
     context: &mut Context,
-    repository: &Repository,
+    member: &LocalMember,
     catalog: &Catalog,
     primary: &Primary,
+    was_enabled: bool,
 ) -> Result<(), Failure> {
+    let repository = &member.repository();
     let stanza = &repository.stanza;
     if catalog.system() != primary.system {
         refuse!(
@@ -129,7 +164,7 @@ async fn take_over(
     if repository.is_archive || catalog.backups.is_empty() {
         return Ok(());
     }
-    let reader = ArchiveReader::open(repository, catalog, &catalog.archive).await?;
+    let mut reader = ArchiveReader::open(repository, catalog, &catalog.archive).await?;
     let archived = reader.lineage(catalog, None).await?;
     // A restore takes the first number that the archive lacks.
     let own = &primary.lineage;
@@ -143,6 +178,32 @@ async fn take_over(
             "another copy of this cluster has written timeline {} to the stanza {stanza}. Set another repo1-path on all members",
             archived.timeline
         );
+    }
+    if was_enabled && archived.timeline == own.timeline {
+        return Ok(());
+    }
+    let restored = own.last_restored().filter(|it| !reader.has_history(*it));
+    let file = restored.map(|it| {
+        member
+            .data_dir()
+            .join(format!("pg_wal/{:08X}.history", it.0))
+    });
+    if let Some(restored_at) =
+        file.and_then(|it| Timestamp::try_from(it.metadata().ok()?.modified().ok()?).ok())
+    {
+        reader.list_files(None).await?;
+        let others = reader.branches_beside(catalog, own).await?;
+        if let Some(commit) = others
+            .iter()
+            .filter_map(|it| it.last_commit)
+            .max()
+            .filter(|it| *it > restored_at)
+        {
+            refuse!(
+                "another cluster has written to the stanza {stanza} since this copy was restored: its last commit is from {}. Set another repo1-path on all members of this copy",
+                utc(commit)
+            );
+        }
     }
     let question = format!(
         "The stanza {stanza} has backups, and two clusters must never write to it. Is the cluster that took them gone?"
@@ -188,12 +249,13 @@ async fn require_on_all_members(
     Ok(())
 }
 
-/// Without these files, a restore could not follow the timelines, and would use their numbers again.
+/// Without these files, a restore could not follow the timelines, and would use their numbers again. Returns whether any was missing.
 async fn archive_histories(
     member: &LocalMember,
     repository: &Repository,
     primary: &Primary,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
+    let mut has_archived = false;
     let catalog = repository.existing_catalog().await?;
     let reader = ArchiveReader::open(repository, &catalog, &catalog.archive).await?;
     for number in (2..=primary.lineage.timeline.0).filter(|it| !reader.has_history(Timeline(*it))) {
@@ -207,7 +269,8 @@ async fn archive_histories(
                 &file.to_string_lossy(),
             ]))
             .await?;
+            has_archived = true;
         }
     }
-    Ok(())
+    Ok(has_archived)
 }

@@ -2,6 +2,8 @@
 
 mod enable;
 mod list;
+pub(crate) mod results;
+mod verify;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
@@ -10,7 +12,7 @@ use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
 use primacy_model::{Cluster, readable_size};
 use primacy_postgres::backup::{
-    self, ArchiveReader, BackupKind, Catalog, GAP_DELAY, Gap, Lineage, Repository,
+    self, ArchiveReader, Backup, BackupKind, Catalog, GAP_DELAY, Gap, Lineage, Repository,
 };
 use serde_json::json;
 
@@ -27,7 +29,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .text("ACTION")
         .unwrap_or_default()
         .to_owned();
-    if !["enable", "list", "run"].contains(&action.as_str()) {
+    if !["enable", "list", "run", "verify"].contains(&action.as_str()) {
         return Err(context
             .options
             .invalid(format!("No such command 'backup {action}'.")));
@@ -37,6 +39,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     match action.as_str() {
         "enable" => enable::run(context, &mut member).await,
         "run" => run_on_primary(context, &mut member).await,
+        "verify" => verify::run(context, &mut member).await,
         _ => list::run(context, &mut member).await,
     }
 }
@@ -106,10 +109,16 @@ async fn run_on_primary(context: &mut Context, member: &mut LocalMember) -> Resu
             "archive_command does not run pgBackRest. Run `primacy backup enable`, or name your own program after `--`"
         );
     }
-    let (catalog, now) = (
-        member.repository().existing_catalog().await?,
-        Timestamp::now(),
-    );
+    let (catalog, now) = match examined_catalog(member, &cluster).await {
+        Ok(catalog) => (catalog, Timestamp::now()),
+        // Perhaps no backup is due. The agents report the repository.
+        Err(error) if if_due => return Err(error),
+        Err(error) => {
+            return Err(
+                results::failed(member, "failed_backup", error, &Progress::of(context)).await,
+            );
+        }
+    };
     if if_due && daily.is_some_and(|it| !catalog.is_due(&primary.system, &primary.lineage, it, now))
     {
         match lasting_gap(&member.repository(), &catalog, &primary).await? {
@@ -124,6 +133,18 @@ async fn run_on_primary(context: &mut Context, member: &mut LocalMember) -> Resu
         false => catalog.next_kind(&primary.system, &primary.lineage, now),
     };
     take(context, member, &cluster, &primary, kind).await
+}
+
+async fn examined_catalog(member: &LocalMember, cluster: &Cluster) -> Result<Catalog, Failure> {
+    let (repository, damaged) = (
+        member.repository(),
+        global_config(cluster).backup.results.damaged,
+    );
+    Ok(repository
+        .existing_catalog()
+        .await?
+        .examine(&repository, &damaged)
+        .await?)
 }
 
 /// Returns the gap after the last backup, unless its files are only on their way.
@@ -166,6 +187,48 @@ async fn take(
     kind: BackupKind,
 ) -> Result<(), Failure> {
     let (progress, repository) = (Progress::of(context), member.repository());
+    let last = match back_up_and_expire(context, member, cluster, primary, kind).await {
+        Ok(last) => last,
+        Err(error) => return Err(results::failed(member, "failed_backup", error, &progress).await),
+    };
+    // The timer may have failed meanwhile, because this backup had pgBackRest's lock.
+    if (member.read().await)
+        .is_ok_and(|it| global_config(&it).backup.results.failed_backup.is_some())
+        && let Err(error) = results::write(member, json!({"failed_backup": null})).await
+    {
+        progress.step(format!("Warning: {error}"));
+    }
+    // The agents read the repository for this request, so their warnings end now.
+    let body = json!({});
+    join_all(
+        cluster
+            .members
+            .iter()
+            .map(|it| request_tests(&member.remote, it, &body, REQUEST_TIMEOUT)),
+    )
+    .await;
+    if last.is_damaged {
+        refuse!(
+            "the backup {0} has damaged pages, and so has this server. `pgbackrest --stanza={1} --set={0} info` names the files. No backup expires until one is free of errors",
+            last.label,
+            repository.stanza
+        );
+    }
+    context.print(format!(
+        "The backup {} has {} of data.",
+        last.label,
+        readable_size(last.database_bytes)
+    ))
+}
+
+async fn back_up_and_expire(
+    context: &mut Context,
+    member: &LocalMember,
+    cluster: &Cluster,
+    primary: &Primary,
+    kind: BackupKind,
+) -> Result<Backup, Failure> {
+    let (progress, repository) = (Progress::of(context), member.repository());
     let (name, option) = match kind {
         BackupKind::Full => ("full", "--type=full"),
         BackupKind::Differential => ("differential", "--type=diff"),
@@ -203,31 +266,13 @@ async fn take(
         ));
     }
     if expires_later && may_expire(&catalog) {
-        let work = backup::run(repository.command(&["expire"]));
+        // Without the option, pgBackRest would also expire the repositories that were not examined.
+        let number = format!("--repo={}", catalog.repository);
+        let work = backup::run(repository.command(&[&number, "expire"]));
         let (_, warnings) = progress
             .during(work, async || "removing old backups".into())
             .await?;
         context.console.error(&warnings);
     }
-    // The agents read the repository for this request, so their warnings end now.
-    let body = json!({});
-    join_all(
-        cluster
-            .members
-            .iter()
-            .map(|it| request_tests(&member.remote, it, &body, REQUEST_TIMEOUT)),
-    )
-    .await;
-    if last.is_damaged {
-        refuse!(
-            "the backup {0} has damaged pages, and so has this server. `pgbackrest --stanza={1} --set={0} info` names the files. No backup expires until one is free of errors",
-            last.label,
-            repository.stanza
-        );
-    }
-    context.print(format!(
-        "The backup {} has {} of data.",
-        last.label,
-        readable_size(last.database_bytes)
-    ))
+    Ok(last.clone())
 }

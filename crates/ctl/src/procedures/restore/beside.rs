@@ -2,7 +2,7 @@
 //!
 //! It is promoted, because a paused one would still hold the locks of open transactions, such as that of the `DROP TABLE`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use primacy_postgres::backup::RestoredCopy;
 
@@ -11,7 +11,26 @@ use super::wanted::Wanted;
 use crate::Failure;
 use crate::context::Context;
 use crate::host::{LocalMember, run_command};
+use crate::procedures::backup::results;
 use crate::procedures::steps::Progress;
+
+/// Returns the place of a temporary copy. `purpose` ends its name.
+pub(crate) fn directory(
+    context: &Context,
+    member: &LocalMember,
+    purpose: &str,
+) -> Result<PathBuf, Failure> {
+    Ok(match context.options.text("into").map(Path::new) {
+        Some(path) => path
+            .canonicalize()
+            .map_err(Failure::file("use", path))?
+            .join(format!(
+                "{}.{}.{purpose}",
+                member.config.scope, member.config.name
+            )),
+        None => member.data_dir().with_added_extension(purpose),
+    })
+}
 
 pub(super) async fn run(
     context: &mut Context,
@@ -25,21 +44,13 @@ pub(super) async fn run(
     let plan = wanted
         .plan_in(member, &cluster.unwrap_or_default(), &progress)
         .await?;
-    let directory = match context.options.text("into").map(Path::new) {
-        Some(path) => path
-            .canonicalize()
-            .map_err(Failure::file("use", path))?
-            .join(format!(
-                "{}.{}.beside",
-                member.config.scope, member.config.name
-            )),
-        None => member.data_dir().with_added_extension("beside"),
-    };
+    let directory = directory(context, member, "beside")?;
     let preparation = Preparation {
         repository: member.repository(),
         programs: member.programs(Some(plan.backup.major)).await?,
         plan,
         copy: RestoredCopy { directory },
+        damage: Default::default(),
     };
     preparation.make_room().await?;
     let user = member
@@ -86,7 +97,9 @@ pub(super) async fn run(
         )
         .await
     };
-    match preparation.guard(context, serve).await {
+    let result = preparation.guard(context, serve).await;
+    results::record_damage(member, &preparation, &progress).await;
+    match result {
         Err(Failure::Aborted) if is_offered => {}
         result => result?,
     }

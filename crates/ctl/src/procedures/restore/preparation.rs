@@ -3,12 +3,13 @@
 //! Both may take hours. So the copy outlasts a failure, and the next attempt continues with it.
 
 use std::path::Path;
+use std::sync::OnceLock;
 
 use primacy_model::readable_size;
 use primacy_postgres::Settings;
 use primacy_postgres::backup::{
-    Replay, ReplayEnd, ReplayState, Repository, RestorePlan, RestoredCopy, Stage, Target,
-    tablespaces, utc,
+    FetchError, Replay, ReplayEnd, ReplayState, Repository, RestorePlan, RestoredCopy, Stage,
+    Target, tablespaces, utc,
 };
 
 use crate::Failure;
@@ -26,6 +27,26 @@ pub(crate) struct Preparation {
     pub(crate) plan: RestorePlan,
     pub(crate) programs: Settings,
     pub(crate) copy: RestoredCopy,
+    /// The damaged backups or WAL files at which the restore has failed.
+    pub(crate) damage: OnceLock<Vec<String>>,
+}
+
+/// Fails unless `bytes` more fit into the directory. `option` chooses another one.
+pub(crate) fn require_space(directory: &Path, bytes: u64, option: &str) -> Result<(), Failure> {
+    let needed = bytes + SPACE_MARGIN;
+    match directory
+        .ancestors()
+        .find_map(|it| rustix::fs::statvfs(it).ok())
+        .map(|it| it.f_bavail * it.f_frsize)
+    {
+        Some(free) if free < needed => refuse!(
+            "{} needs {}, and {} are free. Enlarge the disk, or use {option}",
+            directory.display(),
+            readable_size(needed),
+            readable_size(free)
+        ),
+        _ => Ok(()),
+    }
 }
 
 impl Preparation {
@@ -44,20 +65,7 @@ impl Preparation {
     }
 
     fn require_space(&self, bytes: u64) -> Result<(), Failure> {
-        let (directory, needed) = (&self.copy.directory, bytes + SPACE_MARGIN);
-        match directory
-            .ancestors()
-            .find_map(|it| rustix::fs::statvfs(it).ok())
-            .map(|it| it.f_bavail * it.f_frsize)
-        {
-            Some(free) if free < needed => refuse!(
-                "{} needs {}, and {} are free. Enlarge the disk, or use `--beside --into DIRECTORY`",
-                directory.display(),
-                readable_size(needed),
-                readable_size(free)
-            ),
-            _ => Ok(()),
-        }
+        require_space(&self.copy.directory, bytes, "`--beside --into DIRECTORY`")
     }
 
     /// Returns when the server has performed `action` at the target. `neighbor` is the cluster's data directory on this host.
@@ -94,7 +102,8 @@ impl Preparation {
                     copy.fetch(repository, plan, neighbor.is_some()),
                     async || format!("{} of {size}", size_of(&copy.directory)),
                 )
-                .await?;
+                .await
+                .map_err(|it| self.fetch_failure(it))?;
         }
         // The replay of CREATE TABLESPACE uses the original directory, and may empty it.
         if neighbor.is_some_and(|it| !tablespaces(it).is_subset(&tablespaces(&copy.data()))) {
@@ -134,8 +143,17 @@ impl Preparation {
                             &plan.backup,
                             end.map_or(Stage::Fetching, |_| Stage::replaying(plan, end)),
                         )?;
+                        let damaged = repository
+                            .damaged_wal(plan, replay.file)
+                            .await
+                            .ok()
+                            .flatten();
+                        let cause = (damaged.as_ref())
+                            .map(|it| format!("the WAL file {it} is damaged, and "));
+                        let _ = self.damage.set(Vec::from_iter(damaged));
                         refuse!(
-                            "{error}{}",
+                            "{}{error}{}",
+                            cause.unwrap_or_default(),
                             end.map(|it| self.advice(it)).unwrap_or_default()
                         )
                     }
@@ -163,6 +181,25 @@ impl Preparation {
             ));
         }
         Ok(replay)
+    }
+
+    fn fetch_failure(&self, error: FetchError) -> Failure {
+        let error = match error {
+            FetchError::Other(error) => return error.into(),
+            FetchError::Damage(error) => error,
+        };
+        // pgBackRest often does not name the file, so all parts are suspect until a test reads them.
+        let backup = &self.plan.backup;
+        let _ = self.damage.set(backup.parts().cloned().collect());
+        let remedy = match &self.plan.alternative {
+            Some(label) => format!("To start from an earlier backup, add `--backup {label}`"),
+            None => "No earlier full backup in this repository leads to the target".into(),
+        };
+        Failure::refused(format!(
+            "the backup {} has a missing or damaged file: {error}\nAs postgres, `{}` names the files.\n{remedy}",
+            backup.label,
+            self.repository.verify_line(backup.repository)
+        ))
     }
 
     fn advice(&self, end: ReplayEnd) -> String {

@@ -12,7 +12,9 @@ use primacy_client::operations::claim;
 use primacy_client::{global_config, operations};
 use primacy_model::{Cluster, Member, Timeline, readable_size};
 use primacy_net::Method;
-use primacy_postgres::backup::{Directories, Places, Presence, RestoredCopy, tablespaces};
+use primacy_postgres::backup::{
+    Directories, Places, Presence, RestorePlan, RestoredCopy, tablespaces,
+};
 use serde_json::json;
 
 use super::marker::{FORMAT, Marker};
@@ -24,6 +26,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::host::{AGENT_TIMEOUT, LocalMember, value};
+use crate::procedures::backup::results;
 use crate::procedures::steps::{Probe, Progress};
 
 const END_SESSIONS: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
@@ -121,15 +124,7 @@ async fn prepare(
     claim::require_free(cluster, Kind::Restore, &member.config.name)?;
     require_replaceable(member, cluster, places)?;
     let plan = wanted.plan_in(member, cluster, &progress).await?;
-    if cluster
-        .initialize
-        .system_identifier()
-        .is_some_and(|it| it.as_str() != plan.backup.system)
-    {
-        refuse!(
-            "that time is before a major upgrade, or the backup is of another cluster. Use --beside, or `primacy init --restore` on new hosts"
-        );
-    }
+    require_same_system(cluster, &plan)?;
     let discarded = last_timeline(cluster).unwrap_or(plan.timeline);
     let preparation = Preparation {
         repository: member.repository(),
@@ -138,6 +133,7 @@ async fn prepare(
         copy: RestoredCopy {
             directory: places.copy.directory.clone(),
         },
+        damage: Default::default(),
     };
     preparation.make_room().await?;
     progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.target));
@@ -151,13 +147,15 @@ async fn prepare(
         refuse!("the cluster's name is {scope}. Nothing was changed");
     }
     places.provide()?;
-    preparation.guard(context, async {
+    let replayed = preparation.guard(context, async {
         preparation.replay(&progress, "shutdown", Some(&places.data)).await?;
         if !tablespaces(&places.copy.data()).is_empty() {
             refuse!("the cluster had tablespaces at that time. Use --beside, or `primacy init --restore` on new hosts");
         }
         Ok(places.copy.alter(|it| it == "restore_command", &[("restore_command", preparation.repository.restore_command(&[]))])?)
-    }).await?;
+    }).await;
+    results::record_damage(member, &preparation, &progress).await;
+    replayed?;
     // An operator may have paused or resumed the cluster during the replay.
     let present = member.read().await;
     let marker = Marker {
@@ -172,7 +170,20 @@ async fn prepare(
     Ok(marker)
 }
 
-fn require_lead(member: &LocalMember, cluster: &Cluster) -> Result<(), Failure> {
+pub(super) fn require_same_system(cluster: &Cluster, plan: &RestorePlan) -> Result<(), Failure> {
+    if cluster
+        .initialize
+        .system_identifier()
+        .is_some_and(|it| it.as_str() != plan.backup.system)
+    {
+        refuse!(
+            "that time is before a major upgrade, or the backup is of another cluster. Use --beside, or `primacy init --restore` on new hosts"
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn require_lead(member: &LocalMember, cluster: &Cluster) -> Result<(), Failure> {
     let name = &member.key(cluster)?.name;
     plan::require_lead(cluster, name).map_err(|it| refusal(member, it))
 }
@@ -194,7 +205,7 @@ fn refusal(member: &LocalMember, obstacle: Obstacle) -> Failure {
     })
 }
 
-fn require_replaceable(
+pub(super) fn require_replaceable(
     member: &LocalMember,
     cluster: &Cluster,
     places: &Places,

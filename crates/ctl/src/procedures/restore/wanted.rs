@@ -1,6 +1,10 @@
 //! The target of a restore: its options, and the plan that reaches it.
 
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
 use jiff::Timestamp;
+use primacy_client::global_config;
 use primacy_model::{Cluster, Timeline};
 use primacy_postgres::Error;
 use primacy_postgres::backup::{ArchiveReader, Repository, RestorePlan, Target, utc};
@@ -23,6 +27,8 @@ pub(crate) struct Wanted {
     pub(crate) timeline: Option<Timeline>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) repo: Option<u64>,
 }
 
 impl Wanted {
@@ -61,9 +67,9 @@ impl Wanted {
                 return Err(options.invalid("'--exclusive' needs '--to-lsn' or '--to-xid'."));
             }
             (.., Some(name)) => Target::Name(name),
-            _ => match options.text("to").unwrap_or("latest") {
-                "latest" => Target::Latest,
-                "now" => Target::Now,
+            _ => match options.text("to").unwrap_or("latest").trim() {
+                word if word.eq_ignore_ascii_case("latest") => Target::Latest,
+                word if word.eq_ignore_ascii_case("now") => Target::Now,
                 text => Target::Time(past_time(text)?),
             },
         };
@@ -73,6 +79,7 @@ impl Wanted {
                 Timeline::known(it.parse().ok()?)
             })?,
             backup: options.text("backup").map(String::from),
+            repo: repository_number(options)?,
         })
     }
 
@@ -81,10 +88,16 @@ impl Wanted {
         &self,
         repository: &Repository,
         own: Option<(String, Timeline)>,
+        damaged: &BTreeSet<String>,
         progress: &Progress,
     ) -> Result<RestorePlan, Failure> {
+        let repository = &repository.clone().numbered(self.repo);
         let plan = async {
-            let (catalog, label) = (repository.existing_catalog().await?, self.backup.as_deref());
+            let (mut catalog, label) =
+                (repository.existing_catalog().await?, self.backup.as_deref());
+            if label.is_none() {
+                catalog = catalog.examine(repository, damaged).await?.trusting_wal();
+            }
             let near = catalog.near(&self.target, label)?;
             let own = own.filter(|_| repository.is_archive);
             // The stanza may not know of an upgrade yet.
@@ -93,25 +106,46 @@ impl Wanted {
             let own = own.filter(|it| it.0 == near.system);
             let mut reader = ArchiveReader::open(repository, &catalog, &near.archive).await?;
             reader.list_files(None).await?;
-            let lineage = reader
-                .lineage(&catalog, self.timeline.or(own.map(|it| it.1)))
-                .await?;
+            let known = self.timeline.or(own.map(|it| it.1));
+            let lineage = reader.lineage(&catalog, known).await?;
+            if known.is_none() {
+                let rivals = reader.rivals(&catalog, &lineage).await;
+                let rivals = rivals.map_err(|it| {
+                    Error::NotPossible(format!(
+                        "{it}, so the last history is unknown. Choose one with --timeline"
+                    ))
+                })?;
+                if !rivals.is_empty() {
+                    return Err(Error::NotPossible(format!(
+                        "the archive has several histories, as after a test copy or a stray promotion. Add the option for that of production:\n    {}",
+                        rivals.iter().join("\n    ")
+                    )));
+                }
+            }
             let coverage = reader.coverage(&catalog, lineage).await;
             match coverage.plan(&self.target, label, self.timeline.is_some()) {
                 Err(Error::NotPossible(reason)) if is_former => Err(Error::NotPossible(format!(
                     "the backup {} and its WAL are from before a major upgrade, or of another cluster, and lack all later commits: {reason}",
                     near.label
                 ))),
+                Err(Error::NotPossible(reason)) if near.is_broken => {
+                    Err(Error::NotPossible(format!(
+                        "the backup {0} has missing or damaged files. `--backup {0}` tries it nevertheless. Apart from it, {reason}",
+                        near.label
+                    )))
+                }
                 result => result,
             }
         };
-        Ok(progress
+        let mut plan = progress
             .during(plan, async || "reading the archive".into())
-            .await?)
+            .await?;
+        plan.uses_one_repository = self.repo.is_some();
+        Ok(plan)
     }
 
     /// Like [`Wanted::plan`], after the archive has everything up to now.
-    pub(super) async fn plan_in(
+    pub(crate) async fn plan_in(
         &self,
         member: &LocalMember,
         cluster: &Cluster,
@@ -122,6 +156,7 @@ impl Wanted {
         let is_present = self.target == Target::Now
             || self.target == Target::Latest && self.timeline.is_none() && self.backup.is_none();
         let system = (cluster.initialize.system_identifier()).map(ToString::to_string);
+        let damaged = global_config(cluster).backup.results.damaged;
         if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
             let archived = async {
                 let session = member.session(leader).await?;
@@ -129,7 +164,7 @@ impl Wanted {
                 // A primary that cannot archive must not delay a restore that needs nothing from it.
                 let own = system.clone().zip(point.timeline);
                 if let Target::Time(_) = self.target
-                    && let Ok(plan) = self.plan(&repository, own, progress).await
+                    && let Ok(plan) = self.plan(&repository, own, &damaged, progress).await
                     && plan.is_in_period
                 {
                     return Ok((point, Some(plan)));
@@ -163,11 +198,19 @@ impl Wanted {
             progress.step("No primary of this archive responds, so the restore ends with the last archived commit.");
         }
         let mut plan = wanted
-            .plan(&repository, system.zip(timeline), progress)
+            .plan(&repository, system.zip(timeline), &damaged, progress)
             .await?;
         plan.wanted = self.target.clone();
         Ok(plan)
     }
+}
+
+pub(crate) fn repository_number(options: &Options) -> Result<Option<u64>, Failure> {
+    options.parsed(
+        "repo",
+        "the number of a repository in pgbackrest.conf",
+        |it| it.parse().ok().filter(|it| *it > 0),
+    )
 }
 
 fn past_time(text: &str) -> Result<Timestamp, Failure> {
@@ -200,6 +243,7 @@ impl std::fmt::Display for Wanted {
         (self.backup.as_ref()).map_or(Ok(()), |it| {
             write!(f, " --backup {}", shell_words::quote(it))
         })?;
+        self.repo.map_or(Ok(()), |it| write!(f, " --repo {it}"))?;
         self.timeline
             .map_or(Ok(()), |it| write!(f, " --timeline {it}"))
     }
@@ -237,6 +281,7 @@ pub(super) async fn mark(session: &Connection) -> Result<(Wanted, String), Failu
         target: Target::Time(time),
         timeline,
         backup: None,
+        repo: None,
     };
     Ok((point, file))
 }
@@ -296,6 +341,7 @@ mod tests {
                 target,
                 timeline: None,
                 backup: Some("b".into()),
+                repo: Some(2),
             };
             assert_eq!(
                 wanted,

@@ -228,6 +228,8 @@ async fn requested(options: &Options, layout: &Layout) -> Result<Record, Failure
             options.text("to-name"),
             options.is_set("exclusive").then_some("exclusive"),
             options.text("backup"),
+            options.text("stanza"),
+            options.text("repo"),
         ]
         .into_iter()
         .flatten()

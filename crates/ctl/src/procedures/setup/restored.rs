@@ -58,9 +58,15 @@ pub(super) async fn plan(
     wanted: &Wanted,
 ) -> Result<Preparation, Failure> {
     let _owner = layout.account.assume()?;
-    let repository = Repository::new(&record.invitation.cluster.scope, "");
+    let stanza = (context.options.text("stanza")).unwrap_or(&record.invitation.cluster.scope);
+    let repository = Repository::new(stanza, "");
     let plan = wanted
-        .plan(&repository, None, &Progress::of(context))
+        .plan(
+            &repository,
+            None,
+            &Default::default(),
+            &Progress::of(context),
+        )
         .await?;
     let (programs, major, bin_dir) =
         requirements::programs(&context.options, Some(plan.backup.major)).await?;
@@ -76,6 +82,7 @@ pub(super) async fn plan(
         plan,
         programs,
         copy: copy(layout, record),
+        damage: Default::default(),
     };
     preparation.make_room().await?;
     Ok(preparation)

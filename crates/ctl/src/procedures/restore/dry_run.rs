@@ -1,0 +1,108 @@
+//! `restore --dry-run`. Unlike a restore, it does not have the primary commit and archive, so it sees only the WAL that is archived now.
+
+use primacy_client::global_config;
+use primacy_model::readable_size;
+use primacy_postgres::backup::{Places, Target, utc};
+
+use super::marker::Marker;
+use super::preparation::require_space;
+use super::wanted::{Wanted, last_timeline};
+use super::{beside, replace};
+use crate::Failure;
+use crate::context::Context;
+use crate::error::refuse;
+use crate::host::{LocalMember, bytes_in};
+use crate::procedures::steps::Progress;
+
+pub(super) async fn run(
+    context: &mut Context,
+    member: &mut LocalMember,
+    wanted: &Wanted,
+    replaces: bool,
+) -> Result<(), Failure> {
+    let (progress, cluster) = (Progress::of(context), member.refresh().await);
+    let (cluster, directory, outcome) = if replaces {
+        let (cluster, places) = (cluster?, Places::of(member.data_dir())?);
+        if let Some(marker) = Marker::read(&places.marker)? {
+            refuse!(
+                "a restore with `{}` was interrupted. Repeat that one without --dry-run, or run `primacy restore --abort`",
+                marker.wanted
+            );
+        }
+        replace::require_lead(member, &cluster)?;
+        replace::require_replaceable(member, &cluster, &places)?;
+        let outcome = format!(
+            "Would stop the cluster, move its data to {}, and discard all later commits.",
+            places.before.display()
+        );
+        (cluster, places.copy.directory, outcome)
+    } else {
+        let outcome = "Would start a temporary server on that copy.".into();
+        (
+            cluster.unwrap_or_default(),
+            beside::directory(context, member, "beside")?,
+            outcome,
+        )
+    };
+
+    let (repository, damaged) = (
+        member.repository(),
+        global_config(&cluster).backup.results.damaged,
+    );
+    let own = (cluster
+        .initialize
+        .system_identifier()
+        .map(ToString::to_string))
+    .zip(last_timeline(&cluster));
+    let archives = repository.is_archive
+        && !cluster.is_unlocked()
+        && wanted
+            .timeline
+            .is_none_or(|it| Some(it) == last_timeline(&cluster));
+    let plan = match (
+        wanted
+            .plan(&repository, own.clone(), &damaged, &progress)
+            .await,
+        &wanted.target,
+    ) {
+        (Err(error), Target::Time(time)) if archives => {
+            let latest = Wanted {
+                target: Target::Latest,
+                ..wanted.clone()
+            };
+            let plan = latest
+                .plan(&repository, own, &damaged, &progress)
+                .await
+                .ok();
+            plan.filter(|it| it.backup.end <= *time && it.last_commit < Some(*time))
+                .ok_or(error)?
+        }
+        (plan, _) => plan?,
+    };
+    if replaces {
+        replace::require_same_system(&cluster, &plan)?;
+    }
+    let backup = &plan.backup;
+    member.programs(Some(backup.major)).await?;
+    require_space(
+        &directory,
+        backup.database_bytes.saturating_sub(bytes_in(&directory)),
+        "`--beside --into DIRECTORY`",
+    )?;
+
+    if let Some(time) = plan.last_commit {
+        let rest = if archives {
+            " The primary would first archive the later ones."
+        } else {
+            ""
+        };
+        context.print(format!(
+            "The last archived commit is from {}.{rest}",
+            utc(time)
+        ))?;
+    }
+    context.print(format!(
+        "Would fetch the backup {} ({}) into {}.\nWould replay timeline {} up to {}.\n{outcome}\nNothing changed.",
+        backup.label, readable_size(backup.database_bytes), directory.display(), plan.timeline, wanted.target
+    ))
+}
