@@ -1,6 +1,7 @@
 //! Primacy and Patroni side by side: the same measurements, on clusters of the same settings, in one run on one
 //! machine, printed as ratios. Numbers of different runs or machines say little; ratios of one run do.
 
+mod busy;
 mod idle;
 mod isolation;
 mod outage;

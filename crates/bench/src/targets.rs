@@ -1,7 +1,6 @@
 //! The write outage after each fault, and the failovers after false alarms. Every member has a host with a part of the store, and a
 //! client that tries to write there all the time.
 
-mod busy;
 mod cases;
 mod dns;
 mod subject;

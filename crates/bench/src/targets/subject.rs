@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::cases::{Case, Fault, Variant};
-use super::{Run, busy, dns};
-use crate::Options;
+use super::{Run, dns};
+use crate::{Options, busy};
 
 /// As short as both implementations allow with etcd.
 const TTL: Duration = Duration::from_secs(20);

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Maximum time for work that depends on the amount of WAL.
-pub(super) const WORK_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const WORK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time between two checks whether a server has become a primary.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,11 +29,11 @@ const WAL_MEGABYTES: &str =
     "SELECT round((pg_current_wal_lsn() - redo_lsn) / 1e6)::text FROM pg_control_checkpoint()";
 
 /// Returns the section `postgresql` of the dynamic configuration. No checkpoint starts by itself.
-pub(super) fn settings() -> Value {
+pub(crate) fn settings() -> Value {
     json!({"parameters": {"max_wal_size": "6GB", "checkpoint_timeout": "1h"}})
 }
 
-pub(super) async fn initialize(cluster: &TestCluster, scale: u32) -> Result<()> {
+pub(crate) async fn initialize(cluster: &TestCluster, scale: u32) -> Result<()> {
     let leader = cluster.leader().await?;
     let mut pgbench = pgbench(cluster, leader)?;
     // The server generates the rows, and nothing is vacuumed.
@@ -45,7 +45,7 @@ pub(super) async fn initialize(cluster: &TestCluster, scale: u32) -> Result<()> 
 }
 
 /// Makes a checkpoint, writes this much WAL, and waits until the standbys have replayed it.
-pub(super) async fn build_wal(cluster: &TestCluster, megabytes: u32) -> Result<()> {
+pub(crate) async fn build_wal(cluster: &TestCluster, megabytes: u32) -> Result<()> {
     let leader = cluster.leader().await?;
     let port = cluster.agents[leader].postgres_port;
     let client = sql::connect(port, "filler").await?;
@@ -62,7 +62,7 @@ pub(super) async fn build_wal(cluster: &TestCluster, megabytes: u32) -> Result<(
     wait_replayed(cluster).await
 }
 
-pub(super) async fn wait_replayed(cluster: &TestCluster) -> Result<()> {
+pub(crate) async fn wait_replayed(cluster: &TestCluster) -> Result<()> {
     let leader = cluster.leader().await?;
     let port = cluster.agents[leader].postgres_port;
     let end = sql::text(port, "SELECT pg_current_wal_lsn()::text").await?;
@@ -80,18 +80,18 @@ pub(super) async fn wait_replayed(cluster: &TestCluster) -> Result<()> {
 }
 
 /// Returns the primary's WAL since its last checkpoint.
-pub(super) async fn wal_megabytes(cluster: &TestCluster) -> Result<f64> {
+pub(crate) async fn wal_megabytes(cluster: &TestCluster) -> Result<f64> {
     let port = cluster.agents[cluster.leader().await?].postgres_port;
     Ok(sql::text(port, WAL_MEGABYTES).await?.parse()?)
 }
 
 /// Writes as much WAL at once as the full pages after a checkpoint would.
-pub(super) async fn burst(port: u16) -> Result<()> {
+pub(crate) async fn burst(port: u16) -> Result<()> {
     sql::execute(port, BURST).await
 }
 
 /// Runs pgbench with 200 transactions per second on each server while it is a primary, until the result is dropped.
-pub(super) fn load(cluster: &TestCluster) -> Result<JoinSet<()>> {
+pub(crate) fn load(cluster: &TestCluster) -> Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for (member, agent) in cluster.agents.iter().enumerate() {
         let (mut pgbench, port) = (pgbench(cluster, member)?, agent.postgres_port);
@@ -118,7 +118,7 @@ async fn wait_primary(port: u16) -> Result<()> {
     Ok(())
 }
 
-fn pgbench(cluster: &TestCluster, member: usize) -> Result<Command> {
+pub(crate) fn pgbench(cluster: &TestCluster, member: usize) -> Result<Command> {
     let agent = &cluster.agents[member];
     let program = programs::postgresql_bin_dir()?.join("pgbench");
     let mut command = Command::from(cluster.scratch().command(program));
