@@ -9,6 +9,8 @@ mod planned;
 mod report;
 mod requests;
 mod router;
+mod second_site;
+mod slow;
 mod start;
 mod stores;
 mod targets;
@@ -84,6 +86,12 @@ struct Options {
     /// Measure the loss of a zone beside that of a host instead, --faults times each, in a cluster of `init`. Needs root
     #[arg(long)]
     zones: bool,
+    /// Measure busy and slow clusters instead, --faults times each. Takes --only, --patroni, and --parallel. Needs root
+    #[arg(long)]
+    slow: bool,
+    /// Measure how soon a second site gets WAL after a failover instead, --faults times. Needs root
+    #[arg(long)]
+    second_site: bool,
     /// Measure what idle agents cost each store, and what many clusters cost one etcd, instead
     #[arg(long)]
     stores: bool,
@@ -112,6 +120,12 @@ async fn main() -> Result<()> {
         }
         print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
+    }
+    if options.slow {
+        return slow::measure(&options).await;
+    }
+    if options.second_site {
+        return second_site::measure(&options).await;
     }
     if options.zones {
         return zones::measure(&options).await;

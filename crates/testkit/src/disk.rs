@@ -24,7 +24,7 @@ const SPARE_INODES: u64 = 32;
 const IMAGE_INODES: &str = "8192";
 
 /// A disk that stays mounted until its scratch directory is dropped.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Disk {
     path: PathBuf,
     /// `None` for a tmpfs.

@@ -135,7 +135,7 @@ impl Network {
     }
 
     /// The address of the test's own machine.
-    pub(crate) fn own_address(&self) -> Ipv4Addr {
+    pub fn own_address(&self) -> Ipv4Addr {
         Ipv4Addr::new(198, 18, self.number, 254)
     }
 
@@ -253,6 +253,24 @@ impl Network {
 
     fn delays(&self) -> MutexGuard<'_, Vec<(usize, Child)>> {
         self.delays.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Limits each direction of a machine's link to this many bytes per second, or ends the limit.
+    pub fn limit_rate(&self, machine: usize, rate: Option<u32>) -> Result<()> {
+        let (prefix, number) = (prefix(self.number), machine + 1);
+        for (namespace, link) in [
+            ("hub".into(), format!("m{number}")),
+            (number.to_string(), "eth0".into()),
+        ] {
+            let change = match rate {
+                Some(rate) => {
+                    format!("replace dev {link} root tbf rate {rate}bps burst 64k latency 50ms")
+                }
+                None => format!("delete dev {link} root"),
+            };
+            ip(&format!("netns exec {prefix}{namespace} tc qdisc {change}"))?;
+        }
+        Ok(())
     }
 
     /// Ends all cuts.

@@ -63,7 +63,7 @@ impl Hosts {
         self.invite(inviter, node.host, role, &options).await
     }
 
-    async fn install(&mut self, host: Host) -> Result<()> {
+    pub async fn install(&mut self, host: Host) -> Result<()> {
         self.boot(&[host]).await?;
         self.run(host, "apt install -y ./primacy_*.deb")
             .await?
@@ -71,7 +71,7 @@ impl Hosts {
             .map(drop)
     }
 
-    async fn invite(&self, inviter: Host, host: Host, role: &str, options: &str) -> Result<()> {
+    pub async fn invite(&self, inviter: Host, host: Host, role: &str, options: &str) -> Result<()> {
         let address = host.address();
         let script = format!(
             "ssh {inviter} primacy invite --address {address}{role} | ssh {host} primacy join{options}"

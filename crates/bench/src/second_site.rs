@@ -1,0 +1,88 @@
+//! Measures how long a standby cluster of `init` gets no WAL when the leader of either site is lost.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use primacy_testkit::hosts::{Host, Hosts, poll};
+
+use crate::Options;
+
+/// The leader, the other member, and the witness of each site.
+const SHOP: [Host; 3] = [Host(1), Host(2), Host(3)];
+const WEST: [Host; 3] = [Host(21), Host(22), Host(23)];
+
+pub(crate) async fn measure(options: &Options) -> Result<()> {
+    println!(
+        "| lost host | new leader after, s | WAL in the second site after, s |\n|---|---:|---:|"
+    );
+    for _ in 0..options.faults {
+        let logs = format!("/var/tmp/primacy-bench-sites-{}", std::process::id());
+        let mut hosts = Hosts::new(&options.executable, logs.as_ref()).await?;
+        let result = lose_both_leaders(&mut hosts).await;
+        match result {
+            Ok(()) => std::fs::remove_dir_all(&logs)?,
+            Err(_) => hosts.keep_logs().await?,
+        }
+        result.with_context(|| format!("the logs are in {logs}"))?;
+    }
+    Ok(())
+}
+
+async fn lose_both_leaders(hosts: &mut Hosts) -> Result<()> {
+    hosts
+        .create_cluster(&"init member member witness".parse()?)
+        .await?;
+    let invitations = [
+        (SHOP[0], " --standby-cluster west"),
+        (WEST[0], ""),
+        (WEST[0], " --witness"),
+    ];
+    for (host, (inviter, role)) in WEST.into_iter().zip(invitations) {
+        hosts.install(host).await?;
+        hosts.invite(inviter, host, role, "").await?;
+    }
+    poll("the promise of a fast failover", async || {
+        let failover = &hosts.check(SHOP[1]).await?["failover"];
+        ensure!(
+            failover["seconds"].as_u64().is_some_and(|it| it <= 2),
+            "{failover}"
+        );
+        Ok(())
+    })
+    .await?;
+    for (name, [leader, successor, _]) in [("primary", SHOP), ("standby leader", WEST)] {
+        let lost = Instant::now();
+        hosts.cut_power(&[leader]).await?;
+        let after = async |host: Host, command: String| -> Result<Duration> {
+            hosts
+                .run(
+                    host,
+                    &format!("until {command} 2> /dev/null; do sleep 0.1; done"),
+                )
+                .await?
+                .success()?;
+            Ok(lost.elapsed())
+        };
+        let failover = after(
+            successor,
+            format!("curl -fk https://{}:8008/leader", successor.address()),
+        )
+        .await?;
+        after(
+            SHOP[1],
+            format!("psql -U postgres -c 'CREATE TABLE after_{leader} ()'"),
+        )
+        .await?;
+        let wal = after(
+            WEST[1],
+            format!("psql -U postgres -c 'TABLE after_{leader}'"),
+        )
+        .await?;
+        println!(
+            "| {name} | {:.1} | {:.1} |",
+            failover.as_secs_f64(),
+            wal.as_secs_f64()
+        );
+    }
+    Ok(())
+}

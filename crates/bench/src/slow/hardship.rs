@@ -1,0 +1,243 @@
+//! The ways in which a cluster is busy or slow.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use primacy_testkit::network::Loss;
+use primacy_testkit::settings::SCOPE;
+use primacy_testkit::{Disk, Implementation, Pid, Signal, TestCluster, processes, sql, wait_until};
+use tokio::process::{Child, Command};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use crate::busy;
+
+/// Bytes per second of slow replay, and of a slow link.
+const SLOW_RATE: u32 = 2_000_000;
+/// Time between the beginning of a hardship and the event, in which the cluster must not fail over.
+const ENDURANCE_DELAY: Duration = Duration::from_secs(30);
+/// Time between a change and the event, in which an operator would hardly notice the change.
+const SHORT_DELAY: Duration = Duration::from_secs(5);
+const HEAVY_QUERY: &str = "SELECT count(md5(i::text)) FROM (SELECT generate_series(1, 300000) i) s";
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Hardship {
+    Subscription,
+    ReplayLag,
+    LostReplica,
+    Overload,
+    SlowCopy,
+    SlowPrimaryDisk,
+    SlowStandbyDisk,
+    SlowLink,
+    PacketLoss,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Roles {
+    pub(super) leader: usize,
+    synchronous: usize,
+    pub(super) replica: usize,
+}
+
+impl Roles {
+    pub(super) async fn of(cluster: &TestCluster) -> Result<Self> {
+        let (leader, synchronous) = (
+            cluster.leader().await?,
+            cluster.synchronous_standby().await?,
+        );
+        Ok(Roles {
+            leader,
+            synchronous,
+            replica: 3 - leader - synchronous,
+        })
+    }
+}
+
+/// What keeps a hardship up.
+pub(super) enum Burden {
+    None,
+    Queries(Child),
+    Link(usize),
+    /// A task that runs until the pointer is dropped.
+    Brake(Arc<()>, JoinHandle<Result<()>>),
+}
+
+impl Burden {
+    fn repeat(mut turn: impl FnMut() -> Result<()> + Send + 'static) -> Self {
+        let owner = Arc::new(());
+        let watch = Arc::downgrade(&owner);
+        let task = spawn_blocking(move || {
+            while watch.strong_count() > 0 {
+                turn()?;
+            }
+            Ok(())
+        });
+        Burden::Brake(owner, task)
+    }
+
+    pub(super) async fn end(self, cluster: &TestCluster) -> Result<()> {
+        match self {
+            Burden::None => {}
+            Burden::Queries(mut pgbench) => pgbench.kill().await?,
+            Burden::Link(member) => cluster.network()?.limit_rate(member, None)?,
+            Burden::Brake(owner, task) => {
+                drop(owner);
+                task.await??;
+            }
+        }
+        cluster.network()?.heal()
+    }
+}
+
+impl Hardship {
+    /// Returns when the event is due.
+    pub(super) async fn begin(
+        self,
+        cluster: &TestCluster,
+        roles: Roles,
+        implementation: Implementation,
+    ) -> Result<Burden> {
+        let (network, primary) = (
+            cluster.network()?,
+            cluster.agents[roles.leader].postgres_port,
+        );
+        let (burden, delay) = match self {
+            Hardship::Subscription => (Burden::None, SHORT_DELAY),
+            Hardship::ReplayLag => {
+                let burden = slow_replay(cluster.agents[roles.synchronous].postgres_port).await?;
+                write_wal(primary, 120).await?;
+                (burden, SHORT_DELAY)
+            }
+            Hardship::LostReplica => {
+                network.cut_off(roles.replica, None)?;
+                write_wal(primary, 20).await?;
+                (Burden::None, Duration::ZERO)
+            }
+            Hardship::Overload => (
+                overload(cluster, roles.leader, implementation).await?,
+                ENDURANCE_DELAY,
+            ),
+            Hardship::SlowCopy => {
+                let agent = &cluster.agents[roles.replica];
+                network.limit_rate(roles.replica, Some(SLOW_RATE))?;
+                cluster
+                    .control_by(implementation, &["reinit", SCOPE, &agent.name, "--force"])
+                    .await?;
+                let label = agent.data_dir().join("backup_label");
+                wait_until("the copy", cluster.timing.recovery(), async || {
+                    Ok(label.metadata()?)
+                })
+                .await?;
+                (Burden::Link(roles.replica), Duration::ZERO)
+            }
+            Hardship::SlowPrimaryDisk => (
+                slow_disk(cluster.disks[roles.leader].clone()),
+                ENDURANCE_DELAY,
+            ),
+            Hardship::SlowStandbyDisk => (
+                slow_disk(cluster.disks[roles.synchronous].clone()),
+                ENDURANCE_DELAY,
+            ),
+            Hardship::SlowLink => {
+                network.limit_rate(roles.leader, Some(SLOW_RATE))?;
+                (Burden::Link(roles.leader), ENDURANCE_DELAY)
+            }
+            Hardship::PacketLoss => {
+                let others = (0..network.machines()).filter(|it| *it != roles.leader);
+                let ways = others.flat_map(|it| [(it, roles.leader), (roles.leader, it)]);
+                let loss = |(from, to)| Loss {
+                    from: Some(from),
+                    to,
+                    ports: None,
+                    percent: 5,
+                    spares_open_connections: false,
+                };
+                network.set_losses(&Vec::from_iter(ways.map(loss)))?;
+                (Burden::None, ENDURANCE_DELAY)
+            }
+        };
+        sleep(delay).await;
+        Ok(burden)
+    }
+}
+
+async fn write_wal(port: u16, megabytes: u32) -> Result<()> {
+    let statement = format!(
+        "SELECT count(pg_logical_emit_message(true, '', repeat('x', 100000))) FROM generate_series(1, {megabytes} * 10)"
+    );
+    sql::execute(port, &statement).await
+}
+
+/// Suspends the startup process whenever it has read more than its share, as a cold disk would.
+async fn slow_replay(port: u16) -> Result<Burden> {
+    let query = "SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'startup'";
+    let pid = Pid::from_raw(sql::text(port, query).await?.parse()?);
+    let bytes_read = move || -> Option<f64> {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        text.split_whitespace().nth(1)?.parse().ok()
+    };
+    let mut last = Some(bytes_read().context("this kernel does not count the reads of a process")?);
+    Ok(Burden::repeat(move || {
+        thread::sleep(Duration::from_millis(1));
+        // The process ends with the promotion.
+        if let Some(before) = last {
+            processes::signal(pid, Signal::SIGSTOP);
+            last = bytes_read();
+            let seconds = (last.unwrap_or(before) - before) / f64::from(SLOW_RATE);
+            thread::sleep(Duration::from_secs_f64(seconds.clamp(0.05, 4.0)));
+            processes::signal(pid, Signal::SIGCONT);
+        }
+        Ok(())
+    }))
+}
+
+/// The disk accepts writes for only a fifth of each half second.
+fn slow_disk(disk: Disk) -> Burden {
+    Burden::repeat(move || {
+        thread::sleep(Duration::from_millis(100));
+        disk.freeze()?;
+        thread::sleep(Duration::from_millis(400));
+        disk.thaw()
+    })
+}
+
+/// Gives the leader's host one core and the other hosts another one, and starts the queries.
+async fn overload(
+    cluster: &TestCluster,
+    leader: usize,
+    implementation: Implementation,
+) -> Result<Burden> {
+    let network = cluster.network()?;
+    for machine in 0..network.machines() {
+        for pid in network.machine(machine).processes()? {
+            let core = u8::from(machine != leader);
+            shell(&format!(
+                "taskset -a -p -c {core} {pid} || test ! -e /proc/{pid}"
+            ))
+            .await?;
+        }
+    }
+    if implementation == Implementation::Primacy {
+        // Under its unit, the agent takes this priority itself.
+        let pid = cluster.agents[leader]
+            .pid()
+            .context("the agent has ended")?;
+        shell(&format!("cd /proc/{pid}; renice -n -15 -p $(ls task); test ! -e autogroup || echo -15 > autogroup")).await?;
+    }
+    let script = cluster.scratch().path().join("heavy.sql");
+    cluster.scratch().account().write(&script, HEAVY_QUERY)?;
+    let mut pgbench = busy::pgbench(cluster, leader)?;
+    pgbench
+        .args(["--no-vacuum", "--client=80", "--time=3600", "--file"])
+        .arg(script);
+    Ok(Burden::Queries(pgbench.spawn()?))
+}
+
+async fn shell(script: &str) -> Result<()> {
+    let output = Command::new("sh").args(["-c", script]).output().await?;
+    ensure!(output.status.success(), "{script}: {output:?}");
+    Ok(())
+}
