@@ -34,6 +34,7 @@ struct Active {
     member: usize,
     until: Instant,
     frozen: BTreeSet<Pid>,
+    frozen_at: Instant,
 }
 
 #[derive(Default)]
@@ -73,6 +74,7 @@ pub(crate) async fn run(
             injector.begin(cluster, fault, member, ranking[0]).await?;
             last_fault = last_fault.max(at + fault.lasts);
         }
+        injector.give_turns(cluster).await?;
         injector.end_due(cluster).await?;
         injector.restart_agents(cluster).await?;
         ensure!(
@@ -116,7 +118,9 @@ impl Injector {
             return Ok(());
         }
         let frozen = match kind {
-            Kind::Freeze(part) => signal(cluster, member, part, Signal::SIGSTOP)?,
+            Kind::Freeze(part) | Kind::Throttle { part, .. } => {
+                signal(cluster, member, part, Signal::SIGSTOP)?
+            }
             _ => BTreeSet::new(),
         };
         self.active.push(Active {
@@ -124,6 +128,7 @@ impl Injector {
             member,
             until: Instant::now() + fault.lasts,
             frozen,
+            frozen_at: Instant::now(),
         });
         self.update_network(cluster)?;
         match kind {
@@ -149,10 +154,42 @@ impl Injector {
             | Kind::CutRouter { .. }
             | Kind::BlockConnections { .. }
             | Kind::Delay(_)
+            | Kind::Throttle { .. }
             | Kind::Freeze(_) => {}
         }
         if ends_agent(kind) {
             self.down.insert(member);
+        }
+        Ok(())
+    }
+
+    /// Lets the throttled processes run whose wait is over, and stops them again together with any new ones.
+    async fn give_turns(&mut self, cluster: &TestCluster) -> Result<()> {
+        let freezes = self
+            .active
+            .iter()
+            .filter(|it| matches!(it.kind, Kind::Freeze(_)));
+        let held: BTreeSet<Pid> = freezes.flat_map(|it| it.frozen.clone()).collect();
+        for fault in &mut self.active {
+            if let Kind::Throttle { part, runs, waits } = fault.kind
+                && fault.frozen_at.elapsed() >= waits
+            {
+                let send = |signal| {
+                    fault
+                        .frozen
+                        .difference(&held)
+                        .for_each(|it| processes::signal(*it, signal))
+                };
+                send(Signal::SIGCONT);
+                tokio::time::sleep(runs).await;
+                // The search for new processes may take longer than the turn.
+                send(Signal::SIGSTOP);
+                fault.frozen.retain(|it| processes::alive(*it));
+                fault
+                    .frozen
+                    .extend(signal(cluster, fault.member, part, Signal::SIGSTOP)?);
+                fault.frozen_at = Instant::now();
+            }
         }
         Ok(())
     }
@@ -317,6 +354,11 @@ fn ports(cluster: &TestCluster, traffic: Traffic) -> Option<Vec<u16>> {
     }
 }
 
+fn title(pid: &Pid) -> String {
+    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).replace('\0', "")
+}
+
 /// Signals the processes of `part`, and returns them.
 fn signal(
     cluster: &TestCluster,
@@ -333,14 +375,18 @@ fn signal(
         Part::Backend(position) => {
             let children = postmaster.map(processes::descendants).unwrap_or_default();
             let child = children.iter().cycle().nth(position);
-            let title = child.and_then(|pid| std::fs::read(format!("/proc/{pid}/cmdline")).ok());
-            let title = String::from_utf8_lossy(&title.unwrap_or_default()).replace('\0', "");
+            let title = child.map(title).unwrap_or_default();
             log(&format!(
                 "{}: the backend is {:?}",
                 agent.name,
                 title.trim()
             ));
             child.into_iter().copied().collect()
+        }
+        Part::Replay => {
+            let mut children = postmaster.map(processes::descendants).unwrap_or_default();
+            children.retain(|it| title(it).contains(": startup"));
+            children
         }
         Part::Host => {
             // A server of an external store is only frozen, because it could not be started again on its own.

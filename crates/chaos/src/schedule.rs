@@ -38,6 +38,12 @@ pub(crate) enum Kind {
     Disk(DiskFault),
     Delay(Duration),
     Freeze(Part),
+    /// Lets the processes run only for a short time after each wait, as on a starved processor.
+    Throttle {
+        part: Part,
+        runs: Duration,
+        waits: Duration,
+    },
     /// Sends SIGKILL. A killed agent starts again when the fault ends.
     Kill(Part),
     /// Kills the host after cutting it off, so that no connection is reset.
@@ -78,6 +84,8 @@ pub(crate) enum Part {
     Postmaster,
     /// One child of the postmaster, by its position.
     Backend(usize),
+    /// The process that replays WAL.
+    Replay,
     Server,
     Host,
 }
@@ -100,10 +108,18 @@ pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
         if matches!(kind, Kind::Disk(_) | Kind::BlockConnections { .. }) {
             lasts += GRACE * pick(dice, &[0, 1, 2]);
         }
+        let mut rank = pick(dice, &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 3, 4]);
+        // Slow replay matters on a standby, and only if it lasts into the next fault.
+        if let Kind::Throttle {
+            part: Part::Replay, ..
+        } = kind
+        {
+            (rank, lasts) = (rank.max(1), lasts + ttl);
+        }
         faults.push(Fault {
             at,
             lasts,
-            rank: pick(dice, &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 3, 4]),
+            rank,
             kind,
         });
         // The next fault hits a fast failover, the expiry of the lease, or the repair after this fault.
@@ -157,7 +173,7 @@ fn kind(dice: &mut impl Rng) -> Kind {
     let backend = Backend(dice.random_range(0..100));
     let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);
     let direction = pick(dice, &[Both, Both, Incoming, Outgoing]);
-    match dice.random_range(0..40) {
+    match dice.random_range(0..48) {
         // An isolated primary still has its clients, so this fault is the most likely to lose commits.
         0..6 => Kind::Loss {
             percent: 100,
@@ -183,6 +199,17 @@ fn kind(dice: &mut impl Rng) -> Kind {
         29..36 => disk_fault(dice),
         36..39 => Kind::BlockConnections {
             is_total: dice.random(),
+        },
+        // The clients write so little that a longer turn would replay all of it.
+        39..43 => Kind::Throttle {
+            part: Replay,
+            runs: Duration::from_millis(1),
+            waits: time(dice, &[(500, 2000), (2000, 6000)]),
+        },
+        43..47 => Kind::Throttle {
+            part: pick(dice, &[Agent, Server, Host, Host]),
+            runs: time(dice, &[(10, 60)]),
+            waits: time(dice, &[(100, 400), (400, 1500)]),
         },
         _ => Kind::Switchover,
     }
