@@ -64,7 +64,9 @@ impl Kind {
             Upgrade => {
                 "`primacy upgrade` follows it. Before its commit, `primacy upgrade --abort` ends it."
             }
-            SiteSwitchover => "If its command has ended, repeat it.",
+            SiteSwitchover => {
+                "If its command has ended, run it again in the standby site, towards the other one."
+            }
             RollingRestart | Drill => "Wait for its end.",
         }
     }
