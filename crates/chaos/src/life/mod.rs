@@ -6,7 +6,10 @@
 mod forecast;
 mod operator;
 mod oracle;
+mod renewal;
 mod schedule;
+mod second_site;
+mod site_switch;
 mod steps;
 
 use std::path::{Path, PathBuf};
@@ -43,6 +46,9 @@ pub(crate) struct Options {
     /// The first hosts and their zones, such as 'adopt member member' or 'init member:a member:b witness:c' [default: by the seed]
     #[arg(long)]
     cluster: Option<Layout>,
+    /// Begin with the step `link`, which adds a second site
+    #[arg(long)]
+    two_sites: bool,
 }
 
 /// A cluster in the course of its schedule.
@@ -52,6 +58,8 @@ struct Life {
     origin: Origin,
     /// The members and witnesses in service.
     nodes: Vec<Node>,
+    /// Those of the second site, if there is one. The first is a member.
+    west: Vec<Node>,
     given_up: Vec<GivenUp>,
     newest_host: Host,
     oracle: Oracle,
@@ -70,6 +78,8 @@ struct Calm {
     voters: Vec<Node>,
     /// The report of `check`.
     report: Value,
+    /// That of the second site, or null.
+    west_report: Value,
 }
 
 pub(crate) async fn run(options: &Options) -> Result<()> {
@@ -100,14 +110,13 @@ async fn passes(options: &Options, executable: &Path, seed: u64) -> Result<bool>
         hosts,
         origin: layout.origin,
         nodes: layout.nodes.clone(),
+        west: Vec::new(),
         given_up: Vec::new(),
         newest_host: Host(layout.nodes.len().try_into()?),
         oracle: Oracle::new(),
     };
     let mut begun = Vec::new();
-    let result = life
-        .follow(&layout, &options.steps, &mut dice, &mut begun)
-        .await;
+    let result = life.follow(&layout, options, &mut dice, &mut begun).await;
     match &result {
         Ok(()) => life.log(&format!(
             "seed {seed} passed {} steps: {}",
@@ -132,7 +141,7 @@ impl Life {
     async fn follow(
         &mut self,
         layout: &Layout,
-        plan: &Plan,
+        options: &Options,
         dice: &mut ChaCha8Rng,
         begun: &mut Vec<Step>,
     ) -> Result<()> {
@@ -142,7 +151,13 @@ impl Life {
         }
         self.oracle.step_began = Instant::now();
         let mut calm = self.verify().await?;
-        while let Some(step) = plan.next(begun, dice, |it| self.subject(it, &calm).is_some()) {
+        let mut link = options.two_sites.then_some("link".parse()?);
+        let skipped = usize::from(options.two_sites);
+        while let Some(step) = link.take().or_else(|| {
+            options.steps.next(&begun[skipped..], dice, |it| {
+                self.subject(it, &calm).is_some()
+            })
+        }) {
             begun.push(step);
             let subject = self
                 .subject(step, &calm)
@@ -153,7 +168,7 @@ impl Life {
                 self.describe(&calm)
             ));
             self.oracle.step_began = Instant::now();
-            self.perform(step.kind, subject, &calm).await?;
+            self.perform(step, subject, &calm).await?;
             calm = self.verify().await?;
         }
         ensure!(

@@ -177,7 +177,7 @@ impl Life {
     /// Adds each member's view to the log of the commands, after a failure.
     pub(super) async fn investigate(&self) {
         let script = "for command in list 'store status' check; do timeout 10 primacy $command 2>&1 || true; done";
-        for member in Node::members(&self.nodes) {
+        for member in Node::members(&self.nodes).chain(Node::members(&self.west)) {
             // The host may be off.
             let _ = self.hosts.run(member.host, script).await;
         }
@@ -185,6 +185,6 @@ impl Life {
 }
 
 /// Returns the parts of a message that are in backticks.
-fn commands(message: &str) -> impl Iterator<Item = &str> {
+pub(super) fn commands(message: &str) -> impl Iterator<Item = &str> {
     message.split('`').skip(1).step_by(2)
 }

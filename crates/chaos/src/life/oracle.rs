@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::Ledger;
-use primacy_testkit::hosts::{Node, Roles, poll};
+use primacy_testkit::hosts::{Host, Node, Roles, poll};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use super::forecast::{Promise, findings, text};
@@ -43,7 +44,7 @@ pub(super) struct Oracle {
     replicated_until: Instant,
     /// The time at which the last primary was lost, if the operator has accepted the loss of its last commits.
     excused_until: Option<Instant>,
-    excused_rows: usize,
+    pub(super) excused_rows: usize,
     kept_promises: usize,
 }
 
@@ -78,6 +79,7 @@ impl Life {
         let present = Node::without(&self.nodes, absent);
         let roles = self.settled(&present).await?;
         self.verify_rows(roles.leader, &present).await?;
+        self.verify_west_follows(absent, Duration::ZERO).await?;
         if let Some(expected) = self
             .oracle
             .promise
@@ -103,7 +105,11 @@ impl Life {
     /// Waits until the cluster is complete, and checks it.
     pub(super) async fn verify(&mut self) -> Result<Calm> {
         let roles = self.settled(&self.nodes).await?;
-        self.verify_rows(roles.leader, &self.nodes.clone()).await?;
+        self.verify_rows(roles.leader, &[&self.nodes[..], &self.west].concat())
+            .await?;
+        if !self.west.is_empty() {
+            self.standby_leader(&self.west).await?;
+        }
         let start = Instant::now();
         let calm = poll("a verdict of `check`", async || {
             let calm = self.calm().await?;
@@ -134,13 +140,13 @@ impl Life {
     }
 
     /// Records a fault after which the schedule can continue. It fails at its end.
-    fn complain(&mut self, text: String) {
+    pub(super) fn complain(&mut self, text: String) {
         self.log(&format!("  FAULT: {text}"));
         self.oracle.faults.push(text);
     }
 
     /// Waits until one of the members leads, the others stream, and the router's client commits.
-    async fn settled(&self, present: &[Node]) -> Result<Roles> {
+    pub(super) async fn settled(&self, present: &[Node]) -> Result<Roles> {
         let settled = poll("the cluster to settle", async || {
             let start = Instant::now();
             let roles = self.hosts.roles(present).await?;
@@ -165,6 +171,10 @@ impl Life {
         let host = roles.synchronous.unwrap_or(roles.leader).host;
         let report = self.hosts.check(host).await?;
         ensure!(report["failover"]["works"].is_boolean(), "{report}");
+        let west_report = match self.west.first() {
+            Some(member) => self.hosts.check(member.host).await?,
+            None => Value::Null,
+        };
         let voters = self.hosts.voters(host, &self.nodes).await?;
         ensure!(
             self.hosts.roles(&self.nodes).await? == roles,
@@ -174,6 +184,7 @@ impl Life {
             roles,
             voters,
             report,
+            west_report,
         })
     }
 
@@ -184,11 +195,13 @@ impl Life {
             roles,
             voters,
             report,
+            west_report,
         }: &Calm,
     ) -> BTreeMap<String, String> {
         let is_small = self.nodes.len() < 3 || roles.synchronous.is_none();
         let is_explained = |id| LASTING.contains(&id) || is_small && TOO_SMALL.contains(&id);
         let mut flaws: BTreeMap<_, _> = findings(report)
+            .chain(findings(west_report))
             .filter(|it| !is_explained(text(&it["id"])))
             .map(|it| {
                 (
@@ -202,6 +215,28 @@ impl Life {
         }
         if report["incident"]["writes"] == false {
             flaws.insert("incident".into(), report["incident"].to_string());
+        }
+        if !self.west.is_empty() {
+            if west_report["failover"]["works"] != true {
+                flaws.insert(
+                    "failover in west".into(),
+                    west_report["failover"].to_string(),
+                );
+            }
+            for (site, report, role) in [
+                ("shop", report, "standby"),
+                ("west", west_report, "primary"),
+            ] {
+                if report["linked_sites"][0]["role"] != role {
+                    flaws.insert(
+                        format!("link of {site}"),
+                        report["linked_sites"].to_string(),
+                    );
+                }
+                if let Some(name) = report["operation"].as_str() {
+                    flaws.insert(format!("owner of {site}"), name.into());
+                }
+            }
         }
         let zones = |nodes: &[Node]| BTreeSet::from_iter(nodes.iter().map(|it| it.zone)).len();
         let count = if self.nodes.len() < 3 { 1 } else { 3 };
@@ -235,7 +270,7 @@ impl Life {
         (outage, text)
     }
 
-    fn verify_single_writer(&self) -> Result<()> {
+    pub(super) fn verify_single_writer(&self) -> Result<()> {
         let mut ledger = Ledger {
             acknowledged: self.clients.ledger().acknowledged.clone(),
             ..Ledger::default()
@@ -244,7 +279,7 @@ impl Life {
         ledger.verify_single_writer()
     }
 
-    async fn verify_rows(&mut self, leader: Node, present: &[Node]) -> Result<()> {
+    pub(super) async fn verify_rows(&mut self, leader: Node, present: &[Node]) -> Result<()> {
         let now = Instant::now();
         let missing = poll("the leader's rows", async || {
             self.clients.missing(leader.host, now).await
@@ -272,15 +307,35 @@ impl Life {
             .ledger()
             .acknowledged
             .retain(|it| missing.iter().all(|gone| gone.entry != it.entry));
-        for standby in Node::members(present).filter(|it| *it != leader) {
+        self.await_rows(&Node::without(present, &[leader]), now)
+            .await?;
+        self.oracle.replicated_until = now;
+        Ok(())
+    }
+
+    /// Waits for a new commit of any client, and returns the host of its server.
+    pub(super) async fn writer(&self) -> Result<Host> {
+        let start = Instant::now();
+        poll("a commit", async || {
+            let last = self.clients.ledger().acknowledged.last().copied();
+            let last = last
+                .filter(|it| it.sent > start)
+                .context("no server accepts writes")?;
+            Ok(Host(last.port.try_into()?))
+        })
+        .await
+    }
+
+    /// Waits until the members among `standbys` have the rows that were acknowledged before `end`.
+    pub(super) async fn await_rows(&self, standbys: &[Node], end: Instant) -> Result<()> {
+        for standby in Node::members(standbys) {
             poll("a standby to have all rows", async || {
-                let count = self.clients.missing(standby.host, now).await?.len();
+                let count = self.clients.missing(standby.host, end).await?.len();
                 ensure!(count == 0, "{} lacks {count}", standby.host);
                 Ok(())
             })
             .await?;
         }
-        self.oracle.replicated_until = now;
         Ok(())
     }
 

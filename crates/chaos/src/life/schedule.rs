@@ -37,6 +37,22 @@ pub(super) enum Kind {
     Recover,
     /// The hosts that were given up first boot with their files.
     Return,
+    /// All hosts get new certificates, with invitations of the target.
+    Renew,
+    /// The target is lost in the middle of a renewal.
+    RenewLose,
+    /// The second site `west` is created.
+    Link,
+    CutLink,
+    LoseWestLeader,
+    /// Both sites lose their power, and the first one boots alone.
+    StartAlone,
+    /// The first site is lost, `west` is promoted, and the first one boots.
+    LoseSite,
+    SwitchSites,
+    KillSwitch,
+    SwitchLoseSource,
+    SwitchLoseTarget,
 }
 
 /// Each kind with its name and its weight. Kinds that are seldom possible weigh more.
@@ -55,7 +71,21 @@ const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Blackout, "blackout", 2),
     (Kind::Recover, "recover", 3),
     (Kind::Return, "return", 16),
+    (Kind::Renew, "renew", 1),
+    (Kind::RenewLose, "renew-lose", 2),
+    (Kind::Link, "link", 3),
+    (Kind::CutLink, "cut-link", 3),
+    (Kind::LoseWestLeader, "lose-west-leader", 4),
+    (Kind::StartAlone, "start-alone", 2),
+    (Kind::LoseSite, "lose-site", 4),
+    (Kind::SwitchSites, "switch-sites", 2),
+    (Kind::KillSwitch, "kill-switch", 3),
+    (Kind::SwitchLoseSource, "switch-lose-source", 4),
+    (Kind::SwitchLoseTarget, "switch-lose-target", 4),
 ];
+
+/// The words with which `switchover-site` announces its steps.
+const MOMENTS: [&str; 3] = ["checkpoint", "demoting", "promoting"];
 
 /// A role repeats a step better than a host does, because timing decides which member is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,11 +108,13 @@ const ROLES: &[(Target, &str, usize)] = &[
     (Target::Witness, "witness", 1),
 ];
 
-/// As text, `lose:sync` or `lose:pg2`. The default target is the leader.
+/// As text, `lose:sync`, `lose:pg2`, or `kill-switch@promoting`. The defaults are `leader` and `demoting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) kind: Kind,
     pub(super) target: Target,
+    /// When a switch of sites is interrupted.
+    pub(super) moment: &'static str,
 }
 
 #[derive(Clone, Debug)]
@@ -104,6 +136,7 @@ impl Plan {
             Plan::Random(_) => std::iter::repeat_with(|| Step {
                 kind: draw(KINDS, dice),
                 target: draw(ROLES, dice),
+                moment: pick(dice, &MOMENTS),
             })
             .find(|it| is_possible(*it)),
         }
@@ -164,6 +197,8 @@ impl FromStr for Step {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        let (text, word) = text.split_once('@').unwrap_or((text, "demoting"));
+        let moment = MOMENTS.into_iter().find(|it| *it == word);
         let (kind, target) = text.split_once(':').unwrap_or((text, "leader"));
         let target = match target.strip_prefix("pg") {
             Some(number) => Target::Host(Host(number.parse()?)),
@@ -172,15 +207,33 @@ impl FromStr for Step {
         Ok(Step {
             kind: named(KINDS, kind)?,
             target,
+            moment: moment.with_context(|| format!("{word} is none of {}", MOMENTS.join(", ")))?,
         })
     }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Kind::*;
         f.write_str(name(KINDS, self.kind))?;
         match self.target {
-            Target::Leader if matches!(self.kind, Kind::Blackout | Kind::Return) => Ok(()),
+            _ if matches!(self.kind, KillSwitch | SwitchLoseSource | SwitchLoseTarget) => {
+                write!(f, "@{}", self.moment)
+            }
+            Target::Leader
+                if matches!(
+                    self.kind,
+                    Blackout
+                        | Return
+                        | CutLink
+                        | LoseWestLeader
+                        | StartAlone
+                        | LoseSite
+                        | SwitchSites
+                ) =>
+            {
+                Ok(())
+            }
             Target::Host(host) => write!(f, ":{host}"),
             role => write!(f, ":{}", name(ROLES, role)),
         }

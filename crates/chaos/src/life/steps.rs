@@ -31,6 +31,8 @@ impl Life {
             Target::Host(host) => *self.nodes.iter().find(|it| it.host == host)?,
         };
         let is_member = !node.is_witness;
+        // The steps of two sites have no target of their own.
+        let has_west = node == leader && !self.west.is_empty();
         let is_possible = match step.kind {
             Kind::Join => is_member && self.nodes.len() < MAX_HOSTS,
             Kind::Return => {
@@ -38,7 +40,18 @@ impl Life {
                     && self.given_up.first()?.nodes.len() + self.nodes.len() <= MAX_HOSTS + 1
             }
             Kind::Blackout => node == leader,
+            Kind::Renew => is_member,
+            Kind::Link => is_member && self.west.is_empty(),
+            Kind::CutLink
+            | Kind::LoseWestLeader
+            | Kind::StartAlone
+            | Kind::LoseSite
+            | Kind::SwitchSites
+            | Kind::KillSwitch => has_west,
             _ if members().count() < 2 => false,
+            Kind::RenewLose => calm.loss_of_host(node).is_ok_and(|it| it.is_some()),
+            Kind::SwitchLoseSource => has_west && calm.report["failover"]["works"] == true,
+            Kind::SwitchLoseTarget => has_west,
             Kind::Remove => is_member && members().count() > 2,
             Kind::Replace | Kind::Inherit => is_member,
             Kind::Switchover => is_member && node != leader,
@@ -49,8 +62,8 @@ impl Life {
         is_possible.then_some(node)
     }
 
-    pub(super) async fn perform(&mut self, kind: Kind, node: Node, calm: &Calm) -> Result<()> {
-        let host = &[node.host];
+    pub(super) async fn perform(&mut self, step: Step, node: Node, calm: &Calm) -> Result<()> {
+        let (kind, host) = (step.kind, &[node.host]);
         match kind {
             Kind::Join => {
                 self.expect(Some(Promise::PLANNED));
@@ -116,6 +129,20 @@ impl Life {
                 }
             }
             Kind::Return => self.bring_back().await?,
+            Kind::Renew => self.renew(node, calm).await?,
+            Kind::RenewLose => self.renew_and_lose(node, calm).await?,
+            Kind::Link => self.link(node).await?,
+            Kind::CutLink => self.cut_link(calm).await?,
+            Kind::LoseWestLeader => self.lose_west_leader(calm).await?,
+            Kind::StartAlone => self.start_alone().await?,
+            Kind::LoseSite => self.lose_site(calm).await?,
+            Kind::SwitchSites => self.switch_sites().await?,
+            Kind::KillSwitch => self.kill_switch(step.moment).await?,
+            Kind::SwitchLoseSource => self.lose_in_switch(node, step.moment, calm).await?,
+            Kind::SwitchLoseTarget => {
+                let lost = self.standby_leader(&self.west).await?;
+                self.lose_in_switch(lost, step.moment, calm).await?;
+            }
         }
         self.discard_strangers().await
     }
@@ -126,7 +153,11 @@ impl Life {
         self.hosts.boot(&Node::hosts(lost)).await
     }
 
-    async fn stay_away(&mut self, absent: &[Node], promise: Option<Promise>) -> Result<()> {
+    pub(super) async fn stay_away(
+        &mut self,
+        absent: &[Node],
+        promise: Option<Promise>,
+    ) -> Result<()> {
         if promise.is_none() {
             self.log("  `check` has warned that writes would stop");
             sleep(TEMPTATION_DELAY).await;

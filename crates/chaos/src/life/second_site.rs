@@ -1,0 +1,215 @@
+//! The standby cluster `west` of sites.md, and the loss of the link or of a site.
+//!
+//! The router and the archive belong to `shop`, so each step ends with `shop` as the primary site.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use primacy_testkit::hosts::{Node, Origin, poll};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::forecast::{Promise, findings, text};
+use super::operator::commands;
+use super::{Calm, Life};
+use crate::verdicts::GRACE;
+
+/// Maximum time until `west` receives WAL again after a failover in either site.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a site commits without its link before it is lost, so that it has rows to save.
+const ISOLATION_DELAY: Duration = Duration::from_secs(2);
+
+impl Life {
+    /// sites.md, "A second site". The witness makes a failover in `west` possible.
+    pub(super) async fn link(&mut self, inviter: Node) -> Result<()> {
+        self.expect(Some(Promise::PLANNED));
+        let [first, second, witness] = [false, false, true].map(|is_witness| {
+            self.newest_host.0 += 1;
+            Node {
+                is_witness,
+                ..Node::member(self.newest_host, None)
+            }
+        });
+        self.west = vec![first, second, witness];
+        let (inviter, host) = (inviter.host, first.host);
+        self.hosts.boot(&[host]).await?;
+        let script = format!(
+            "ssh {host} 'apt install -y ./primacy_*.deb'\n\
+             ssh {inviter} primacy invite --standby-cluster west --address {} | ssh {host} primacy join",
+            host.address()
+        );
+        self.hosts.run_on_workstation(&script).await?.success()?;
+        for node in [second, witness] {
+            self.hosts.join(host, node, Origin::Init).await?;
+        }
+        for member in [first, second] {
+            self.clients.add(member.host);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn cut_link(&mut self, calm: &Calm) -> Result<()> {
+        self.expect(Some(Promise::PLANNED));
+        self.block_link().await?;
+        for node in [calm.roles.leader, self.west[0]] {
+            self.await_finding(node, "site.disconnected").await?;
+        }
+        self.mend_link(&[&self.nodes[..], &self.west].concat())
+            .await
+    }
+
+    pub(super) async fn lose_west_leader(&mut self, calm: &Calm) -> Result<()> {
+        self.expect(Some(Promise::PLANNED));
+        let lost = self.standby_leader(&self.west).await?;
+        let failover = &calm.west_report["failover"];
+        let seconds = failover["seconds"].as_u64();
+        let seconds =
+            seconds.with_context(|| format!("`check` promises no failover in west: {failover}"))?;
+        self.hosts.cut_power(&[lost.host]).await?;
+        self.verify_west_follows(&[lost], Duration::from_secs(seconds))
+            .await?;
+        self.hosts.boot(&[lost.host]).await
+    }
+
+    /// Both sites lose their power, and `shop` must start without an answer of `west`.
+    pub(super) async fn start_alone(&mut self) -> Result<()> {
+        let (shop, west) = (Node::hosts(&self.nodes), Node::hosts(&self.west));
+        self.hosts.cut_power(&[&shop[..], &west].concat()).await?;
+        self.hosts.boot(&shop).await?;
+        self.verify_without(&self.west.clone()).await?;
+        self.hosts.boot(&west).await
+    }
+
+    /// sites.md, "A site is lost" and "The lost site returns". The hosts boot before the operator acts.
+    pub(super) async fn lose_site(&mut self, calm: &Calm) -> Result<()> {
+        let (shop, former) = (Node::hosts(&self.nodes), calm.roles.leader);
+        self.block_link().await?;
+        sleep(ISOLATION_DELAY).await;
+        self.hosts.cut_power(&shop).await?;
+        self.oracle.allow_loss_before(Instant::now());
+        self.mend_link(&self.west).await?;
+        let script = "primacy promote-cluster --force\nprimacy edit-config --force -s slots.site_shop.type=physical";
+        self.hosts.run(self.west[0].host, script).await?.success()?;
+        let excused = self.oracle.excused_rows;
+        self.verify_west_leads().await?;
+
+        self.hosts.boot(&shop).await?;
+        self.await_finding(former, "site.superseded").await?;
+        let output = self
+            .hosts
+            .run(former.host, "primacy demote-cluster --force")
+            .await?;
+        let copy = commands(&output.transcript)
+            .filter(|it| it.starts_with("primacy reinit "))
+            .last();
+        if let Some(command) = copy.filter(|_| !output.succeeded) {
+            self.complain(format!("shop has stayed read-only, but needs `{command}`"));
+            self.hosts
+                .run(former.host, &format!("{command} --force"))
+                .await?
+                .success()?;
+        } else {
+            output.success()?;
+        }
+        if self.oracle.excused_rows > excused {
+            self.await_finding(former, "member.lost-commits").await?;
+        }
+        self.switch_back().await
+    }
+
+    async fn block_link(&self) -> Result<()> {
+        for (nodes, others) in [(&self.west, &self.nodes), (&self.nodes, &self.west)] {
+            let others = Vec::from_iter(others.iter().map(|it| it.host.address())).join(", ");
+            // In the hook `output`, the sender would get an error.
+            let script = format!(
+                "nft 'table ip sites {{ chain cut {{ type filter hook input priority 0; ip saddr {{ {others} }} drop; }}; }}'"
+            );
+            for node in Node::members(nodes) {
+                self.hosts.run(node.host, &script).await?.success()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A host that has lost its power has lost its rules too.
+    async fn mend_link(&self, running: &[Node]) -> Result<()> {
+        for node in Node::members(running) {
+            self.hosts
+                .run(node.host, "nft delete table ip sites")
+                .await?
+                .success()?;
+        }
+        Ok(())
+    }
+
+    async fn await_finding(&self, node: Node, id: &str) -> Result<()> {
+        let found = poll(
+            &format!("`check` on {} to report {id}", node.host),
+            async || {
+                if self.verify_single_writer().is_ok() {
+                    let report = self.hosts.check(node.host).await?;
+                    ensure!(findings(&report).any(|it| it["id"] == id), "{report}");
+                }
+                Ok(())
+            },
+        )
+        .await;
+        self.verify_single_writer().and(found)
+    }
+
+    /// Waits until all members of a standby cluster stream, and returns its leader.
+    pub(super) async fn standby_leader(&self, site: &[Node]) -> Result<Node> {
+        poll("the standby cluster to stream", async || {
+            let host = Node::members(site).next().context("no member runs")?.host;
+            let list = self
+                .hosts
+                .run(host, "primacy list -f json")
+                .await?
+                .success()?;
+            let rows: Vec<Value> = serde_json::from_str(&list)?;
+            let mut leader = None;
+            for member in Node::members(site) {
+                let row = rows.iter().find(|it| it["Host"] == member.host.address());
+                match row.map(|it| (text(&it["Role"]), text(&it["State"]))) {
+                    Some(("Standby Leader", "streaming")) => leader = Some(member),
+                    Some((_, "streaming")) => {}
+                    _ => bail!("{} does not stream in {list}", member.host),
+                }
+            }
+            leader.with_context(|| format!("no member leads in {list}"))
+        })
+        .await
+    }
+
+    /// Checks that the other members of `west` soon get a new row, at most `delay` later than usual.
+    pub(super) async fn verify_west_follows(
+        &mut self,
+        absent: &[Node],
+        delay: Duration,
+    ) -> Result<()> {
+        let present = Node::without(&self.west, absent);
+        if present.is_empty() {
+            return Ok(());
+        }
+        self.writer().await?;
+        let start = Instant::now();
+        self.await_rows(&present, start).await?;
+        let text = format!("west had a new row after {:.1?}", start.elapsed());
+        match start.elapsed() > delay + FOLLOW_TIMEOUT + GRACE {
+            true => self.complain(text),
+            false => self.log(&format!("  {text}")),
+        }
+        Ok(())
+    }
+
+    /// Waits until `west` is a complete cluster that accepts writes, and checks its rows.
+    pub(super) async fn verify_west_leads(&mut self) -> Result<()> {
+        let roles = poll("west to settle", async || {
+            self.hosts.roles(&self.west).await
+        })
+        .await?;
+        self.writer().await?;
+        self.verify_single_writer()?;
+        self.verify_rows(roles.leader, &self.west.clone()).await
+    }
+}
