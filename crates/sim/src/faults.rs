@@ -115,6 +115,10 @@ pub enum What {
     SlowStart,
     /// A standby receives and confirms WAL, but does not replay it.
     StallReplay,
+    /// A standby replays 1 MB per second.
+    SlowReplay,
+    /// A primary writes so many megabytes at once.
+    BulkWrite(u64),
     /// A backend crashes, and the postmaster runs crash recovery.
     CrashBackend,
     CutFromStore,
@@ -626,6 +630,9 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
         What::FillWal => count_fault(&mut world.servers[node].wal_full, begins),
         What::SlowStart => count_fault(&mut world.servers[node].slow_start, begins),
         What::StallReplay => world.stall_replay(node, begins),
+        What::SlowReplay => count_fault(&mut world.servers[node].replay.faults, begins),
+        What::BulkWrite(megabytes) if begins => world.write_bulk(node, *megabytes),
+        What::BulkWrite(_) => {}
         What::CrashBackend => {
             if begins && world.servers[node].hung == 0 {
                 world.crash_restart(node, "SIGKILL of a backend");
@@ -839,6 +846,8 @@ fn kind(what: &What) -> &'static str {
         What::StoreFull => "store full",
         What::SlowStart => "start slow",
         What::StallReplay => "replay stalled",
+        What::SlowReplay => "replay slow",
+        What::BulkWrite(_) => "bulk write",
         What::CrashBackend => "backend crashed",
         What::CutFromStore => "cut from the store",
         What::CutToStore => "cut towards the store",

@@ -445,6 +445,7 @@ impl World {
         }
         invariants::sealed::taken_over(self, node, ttl);
         invariants::false_alarm::taken_over(self, node);
+        invariants::ready_successor::taken_over(self, node);
         invariants::last_copy::used(self, node, "a leader's");
         invariants::short_outage::deposed(self, version);
         self.report.takeovers += 1;

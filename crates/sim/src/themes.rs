@@ -207,6 +207,16 @@ const THEMES: &[Theme] = &[
         storm: switchover_without_leader,
     },
     Theme {
+        name: "slow-replay",
+        weight: 3,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.8) {
+                synchronous(plan, rng);
+            }
+        },
+        storm: slow_replay,
+    },
+    Theme {
         name: "slow-dns-or-link",
         weight: 1,
         prepare: synchronous,
@@ -927,6 +937,35 @@ fn switchover_without_leader(storm: &mut Storm<'_>) {
         Target::Leader,
         What::Switchover { candidate },
     );
+}
+
+/// Standbys have replay lag, and may have given failsafe promises, when the leader falls silent or a switchover is due.
+fn slow_replay(storm: &mut Storm<'_>) {
+    for node in 0..storm.nodes {
+        if storm.rng.random_bool(0.7) {
+            storm.add(0.0, 150.0, Target::Node(node), What::SlowReplay);
+        }
+    }
+    let megabytes = storm.rng.random_range(1..100);
+    storm.add(1.0, 0.0, Target::Leader, What::BulkWrite(megabytes));
+    let (at, lasts) = (storm.between(2.0, 40.0), storm.between(2.0, 40.0));
+    if storm.rng.random_bool(0.2) {
+        storm.add(1.0, at - 1.5, Target::Leader, What::StoreWithoutMajority);
+    }
+    let candidate = Some(storm.rng.random_range(0..storm.nodes));
+    let what = storm.one_of(&[
+        What::Isolate,
+        What::KillNode,
+        What::ScheduledSwitchover,
+        What::Switchover { candidate },
+        What::Switchover { candidate: None },
+    ]);
+    storm.add(at, lasts, Target::Leader, what);
+    if storm.rng.random_bool(0.2) {
+        let later = whole_millis(storm.begin + at + storm.between(0.0, 20.0));
+        let fault = draw_fault(storm.rng, later, storm.nodes);
+        storm.faults.push(fault);
+    }
 }
 
 /// The leader is healthy, but name lookups are slow or fail, or its link has a delay.

@@ -10,6 +10,7 @@ pub(crate) mod liveness;
 pub(crate) mod no_lost_commit;
 pub(crate) mod one_version;
 pub(crate) mod published_first;
+pub(crate) mod ready_successor;
 pub(crate) mod safe_advice;
 pub(crate) mod sealed;
 pub(crate) mod short_outage;
@@ -58,6 +59,7 @@ invariants! {
     WalIsContact "wal-is-contact",
     StandbyCanFollow "standby-can-follow",
     ShortOutage "short-outage",
+    ReadySuccessor "ready-successor",
     SiteForecast "site-forecast",
     HostStaysUp "host-stays-up",
     LastCopy "last-copy",

@@ -104,9 +104,13 @@ impl World {
                     reason: StopReason::Demotion(mode),
                     ..
                 } = &job
-                    && *mode != DemotionMode::Graceful
                 {
-                    failsafe_return::demoted(self, node, &format!("demotion, {mode:?}"));
+                    match mode {
+                        DemotionMode::Graceful => {
+                            crate::invariants::ready_successor::switches_over(self, node)
+                        }
+                        _ => failsafe_return::demoted(self, node, &format!("demotion, {mode:?}")),
+                    }
                 }
                 self.start_job(task, job);
             }

@@ -423,7 +423,7 @@ impl World {
     }
 
     fn promoted(&mut self, node: NodeId) {
-        if self.servers[node].slow_start > 0 {
+        if self.servers[node].slow_start > 0 || self.backlog(node) > 0 {
             return self.server_after(node, STILL_RECOVERING, move |world| world.promoted(node));
         }
         if !self.servers[node].has_space() {

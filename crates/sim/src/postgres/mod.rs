@@ -6,6 +6,7 @@
 
 mod life;
 mod observation;
+mod replay;
 mod streaming;
 mod upgrade;
 mod writing;
@@ -61,6 +62,7 @@ pub(crate) struct Server {
     pub(crate) slow_start: u32,
     /// Where the replay of a standby has stalled. It matters after a restart, when PostgreSQL reports only this position.
     replay_stalled_at: Option<(Branch, u64)>,
+    pub(crate) replay: replay::SlowReplay,
     /// The server is frozen by SIGSTOP or hung storage.
     pub(crate) hung: u32,
     hung_since: Option<Instant>,

@@ -128,7 +128,7 @@ impl World {
                 application_name: name,
                 write_lsn: lsn,
                 flush_lsn: lsn,
-                replay_lsn: lsn,
+                replay_lsn: Some(Lsn(sender.flushed.saturating_sub(self.backlog(*standby)))),
                 ..WalSender::default()
             });
         }
@@ -136,7 +136,9 @@ impl World {
             wal.timeline = Some(timeline);
             wal.flush_lsn = Lsn(disk.flushed);
         } else {
-            wal.replay_lsn = Lsn(running.replayed.unwrap_or(disk.flushed));
+            wal.replay_lsn = Lsn(running
+                .replayed
+                .unwrap_or(disk.flushed - self.backlog(node)));
             wal.receive_lsn = Lsn(running.replayed.map_or(disk.flushed, |_| 0));
             wal.is_replaying_local_wal = running.replayed.is_some();
             wal.replay_timeline = Some(timeline);

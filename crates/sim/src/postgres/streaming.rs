@@ -97,6 +97,12 @@ impl World {
         {
             return;
         }
+        if self.backlog(node) > 0 {
+            let delay = self.replay_time(node).min(RETRIEVE_RETRY);
+            return self.server_after(node, delay, move |world| {
+                world.connected(node, upstream, connection)
+            });
+        }
         let reached = self.network.connects(node, upstream) && self.servers[upstream].answers();
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[upstream].disk);
         let fits = self
@@ -230,6 +236,7 @@ impl World {
                 return;
             }
             invariants::sealed::received(world, node, upstream);
+            world.add_backlog(node, end);
             let disk = &mut world.servers[node].disk;
             disk.flushed = disk.flushed.max(end);
             invariants::false_alarm::flushed(world, node);
