@@ -131,6 +131,23 @@ fn follow_manual(cluster: &TestCluster, old: usize, new: usize) -> Result<String
     Ok(String::from_utf8(output.stdout)?)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_later_switchover_leaves_a_synchronous_failover_confirmed() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Etcd3).failover(Failover::Lease);
+    let mut cluster = builder
+        .dynamic("standby_silence_timeout", json!(0))
+        .start()
+        .await?;
+    let (old, new, _) = lose_commits(&mut cluster).await?;
+    wait_printed(&cluster, "history", &cluster.agents[new].name).await?;
+    wait_printed(&cluster, "switchover --force", "Successfully").await?;
+    wait_printed(&cluster, "history", &cluster.agents[3 - old - new].name).await?;
+    cluster.start_agent(old)?;
+    wait_logged(&cluster, old, "can have seen such commits succeed").await?;
+    cluster.pass();
+    Ok(())
+}
+
 mod quick {
     use super::*;
 

@@ -8,11 +8,13 @@ mod incidents;
 mod jobs;
 mod lost_commits;
 mod older_data;
+mod replay;
 mod replicas;
 mod server;
 mod silent;
 mod start;
 mod store;
+mod subscriptions;
 mod writes;
 
 use anyhow::{Context, Result, ensure};
