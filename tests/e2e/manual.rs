@@ -104,6 +104,26 @@ async fn abandoned_operations_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn restore_tests_and_damage_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/restore-tests.md"], false).await
+}
+
+#[tokio::test]
+async fn copies_and_two_histories_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/histories.md"], false).await
+}
+
+#[tokio::test]
+async fn outages_of_two_repositories_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/repositories.md"], false).await
+}
+
+#[tokio::test]
+async fn load_of_lost_rows_as_root() -> Result<()> {
+    follow(&["tests/manual/lost-rows.md"], false).await
+}
+
+#[tokio::test]
 async fn restores_on_several_disks_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/layouts.md"], false).await
 }

@@ -66,6 +66,11 @@ owned_by() {
     refused "primacy $1. is not complete" ssh "$2" primacy restart shop --rolling --force
 }
 
+# advice PATTERN: prints the first text in backticks on the standard input that begins with the pattern.
+advice() {
+    grep -oE "\`${1}[^\`]*\`" | head -n 1 | tr -d '`' | grep .
+}
+
 # stutter COMMAND...: kills the command later each time, until it ends by itself.
 stutter() {
     local ms=10 code

@@ -149,6 +149,7 @@ fn configure(cluster: &TestCluster, member: usize, repository: &Scratch) -> Resu
             &repository.path().display().to_string(),
         )?
         .with("/var/log/pgbackrest", &format!("{dir}/pgbackrest-log"))?
+        .with("/var/spool/pgbackrest", &format!("{dir}/pgbackrest-spool"))?
         .with("/tmp/pgbackrest", &format!("{dir}/pgbackrest-lock"))?
         .with("/var/lib/postgresql/15/main", &format!("{dir}/data"))?
         .with("5432", &agent.postgres_port.to_string())?
