@@ -94,6 +94,10 @@ async fn describe(
             true => String::new(),
             false => format!(", only with --timeline {timeline}"),
         };
+        // Each competing history gets all of its periods.
+        if rivals.iter().any(|it| it.timeline == timeline) {
+            printed.clear();
+        }
         let periods = coverage
             .periods()
             .into_iter()
