@@ -42,7 +42,7 @@ impl fmt::Display for Tally {
 }
 
 /// The result of a `restore --beside`.
-struct Attempt {
+pub(super) struct Attempt {
     outcome: Outcome,
     has_fetched: bool,
     /// `None` if the command has failed.
@@ -61,7 +61,8 @@ impl Run {
             true => Some(self.leader().await?),
             false => None,
         };
-        let archiver = leader.filter(|it| !hosts.cut.contains(it));
+        let archiver =
+            leader.filter(|it| !hosts.cut.contains(it) && hosts.second_works != Some(false));
         if let Some(leader) = archiver {
             self.catch_up(leader).await?;
         }
@@ -89,6 +90,14 @@ impl Run {
                 }
             }
         }
+        if let Some(tested) = periods.tested() {
+            println!("    tested up to {}", format(*tested.end()));
+            periods.require(&tested)?;
+            let choices = [*tested.end(), self.time_in(&tested)];
+            let time = choices[self.dice.random_range(0..2)];
+            let period = periods.containing(time).context("no period")?;
+            self.restore_inside(member, period, time).await?;
+        }
         // These restores could wait for the archive until their deadline.
         if leader.is_some() && archiver.is_none() {
             return Ok(());
@@ -107,7 +116,15 @@ impl Run {
 
     pub(super) async fn periods(&self, member: usize) -> Result<Periods> {
         let list = self.hosts.primacy_ok(member, &["backup", "list"]).await?;
-        Periods::parse(list.stdout)
+        let mut periods = Periods::parse(list.stdout)?;
+        // An upgrade uses the numbers again.
+        periods.all.retain(|it| {
+            !self
+                .strays
+                .iter()
+                .any(|(timeline, at)| it.timeline == *timeline && it.span.start() <= at)
+        });
+        Ok(periods)
     }
 
     fn require_promised(&self, periods: &Periods) -> Result<()> {
@@ -141,9 +158,26 @@ impl Run {
     }
 
     async fn restore(&self, member: usize, to: &str, timeline: Option<u32>) -> Result<Attempt> {
-        let timeline = timeline.map(|it| format!("--timeline={it}"));
+        self.restore_with(member, to, timeline.map(|it| format!("--timeline={it}")))
+            .await
+    }
+
+    /// Returns whether a restore has refused to choose a history, and only the store could have told it which.
+    fn asks_for_history(&self, attempt: &Attempt) -> bool {
+        !self.strays.is_empty()
+            && self.hosts.lost.len() == self.hosts.members().len()
+            && !attempt.has_fetched
+            && attempt.outcome.stderr.contains("several histories")
+    }
+
+    pub(super) async fn restore_with(
+        &self,
+        member: usize,
+        to: &str,
+        option: Option<String>,
+    ) -> Result<Attempt> {
         let mut arguments = vec!["restore", "--beside", "--to", to];
-        arguments.extend(timeline.as_deref());
+        arguments.extend(option.as_deref());
         arguments.extend(["--", "psql", "-XAt", "-d", "postgres", "-c", QUERY]);
         let (fetches, began) = (self.hosts.fetches(member), Instant::now());
         let outcome = self.hosts.primacy(member, &arguments).await?;
@@ -156,8 +190,8 @@ impl Run {
             }
             _ => bail!("neither a result nor a failure: {transcript}"),
         };
-        let (timeline, duration) = (timeline.unwrap_or_default(), began.elapsed());
-        println!("    --to {to} {timeline} ({duration:.1?}): {result}");
+        let (option, duration) = (option.unwrap_or_default(), began.elapsed());
+        println!("    --to {to} {option} ({duration:.1?}): {result}");
         Ok(Attempt {
             has_fetched: self.hosts.fetches(member) > fetches,
             outcome,
@@ -166,7 +200,7 @@ impl Run {
     }
 
     /// Fails unless the attempt has returned the data of one of `eras`, at some time in `time`.
-    fn require_exact(
+    pub(super) fn require_exact(
         &mut self,
         attempt: &Attempt,
         eras: &[EraId],
@@ -197,7 +231,9 @@ impl Run {
             let asks_for_timeline = attempt.rows.is_none()
                 && !attempt.has_fetched
                 && attempt.outcome.stderr.contains("--timeline");
-            if !asks_for_timeline || !self.ledger.borrow().is_discarded(time) {
+            let is_ambiguous =
+                self.ledger.borrow().is_discarded(time) || self.asks_for_history(&attempt);
+            if !asks_for_timeline || !is_ambiguous {
                 let eras = self.ledger.borrow().eras_at(time);
                 return self.require_exact(&attempt, &eras, time..=time);
             }
@@ -228,6 +264,10 @@ impl Run {
                 self.tally.refusals += 1;
                 continue;
             }
+            if self.has_damaged_wal {
+                self.require_exact_or_failed(&attempt, time)?;
+                continue;
+            }
             // A member may have filled the gap meanwhile.
             ensure!(
                 self.periods(member).await?.containing(time).is_some(),
@@ -241,7 +281,17 @@ impl Run {
 
     /// It must have every archived commit. It may fail only if the periods end before the last of them.
     async fn restore_latest(&mut self, member: usize, periods: &Periods) -> Result<()> {
-        let attempt = self.restore(member, "latest", None).await?;
+        let mut attempt = self.restore(member, "latest", None).await?;
+        if self.asks_for_history(&attempt) {
+            let last = periods.end().and_then(|it| periods.containing(it));
+            let timeline = last.context("no period")?.timeline;
+            let Outcome { stderr, .. } = &attempt.outcome;
+            ensure!(
+                stderr.contains(&format!("--timeline {timeline} ")),
+                "{stderr}"
+            );
+            attempt = self.restore(member, "latest", Some(timeline)).await?;
+        }
         let (era, archived) = (
             self.ledger.borrow().present(),
             self.ledger.borrow().archived,
@@ -262,12 +312,16 @@ impl Run {
         let end = periods.end().unwrap_or(present - 5 * SECOND);
         let time = self.time_in(&(end.min(present)..=present));
         let attempt = self.restore(member, &format(time), None).await?;
+        self.require_exact_or_failed(&attempt, time)
+    }
+
+    fn require_exact_or_failed(&mut self, attempt: &Attempt, time: Timestamp) -> Result<()> {
         if attempt.rows.is_none() {
             self.tally.failures += 1;
             return Ok(());
         }
         let eras = self.ledger.borrow().eras_at(time);
-        self.require_exact(&attempt, &eras, time..=time)
+        self.require_exact(attempt, &eras, time..=time)
     }
 
     /// Waits until every member has the present rows.

@@ -60,12 +60,15 @@ pub(super) struct Hosts {
     pub(super) lost: BTreeSet<usize>,
     /// The members that cannot use the repository.
     pub(super) cut: BTreeSet<usize>,
+    /// `None` if there is no second repository.
+    pub(super) second_works: Option<bool>,
     archive_async: bool,
 }
 
 impl Hosts {
     pub(super) async fn start(
         layout: &Layout,
+        has_second: bool,
         pgbackrest: &Path,
         upgrade: Option<(u32, PathBuf)>,
     ) -> Result<Self> {
@@ -87,10 +90,11 @@ impl Hosts {
             newer_major: upgrade.map(|it| it.0),
             lost: BTreeSet::new(),
             cut: BTreeSet::new(),
+            second_works: has_second.then_some(true),
             archive_async: layout.archive_async,
         };
         std::os::unix::fs::symlink(pgbackrest, hosts.path("bin/pgbackrest"))?;
-        for directory in ["repository", "empty"] {
+        for directory in ["repository", "second", "empty"] {
             (hosts.cluster.scratch().account()).create_dir(&hosts.path(directory))?;
         }
         for member in hosts.members() {
@@ -109,7 +113,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.cluster.scratch().path().join(name)
     }
 
@@ -142,8 +146,15 @@ impl Hosts {
         let (dir, port) = (agent.dir.display(), agent.postgres_port);
         let (repository, sockets) = (repository.display(), scratch.path().display());
         let archive_async = if self.archive_async { "y" } else { "n" };
+        let second = self.second_works.map_or(String::new(), |works| {
+            let path = self.path(if works { "second" } else { "bin/primacy" });
+            format!(
+                "repo2-path={}\nrepo2-retention-full=1\nrepo2-bundle=y\n",
+                path.display()
+            )
+        });
         let text = format!(
-            "[global]\nrepo1-path={repository}\nrepo1-retention-full=2\nrepo1-bundle=y\ncompress-type=none\n\
+            "[global]\nrepo1-path={repository}\nrepo1-retention-full=2\nrepo1-bundle=y\ncompress-type=none\njob-retry=0\n{second}\
              archive-async={archive_async}\nspool-path={dir}/spool\nlock-path={dir}/lock\nlog-path={dir}\nlog-level-file=info\n\
              [global:archive-get]\narchive-get-queue-max=4MB\n\
              [{SCOPE}]\npg1-path={dir}/data\npg1-port={port}\npg1-socket-path={sockets}\npg1-user=postgres\n"

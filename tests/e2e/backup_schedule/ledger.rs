@@ -143,6 +143,13 @@ impl Ledger {
         }
     }
 
+    /// Records that a backup cannot be restored.
+    pub(super) fn break_backup(&mut self, label: &str) {
+        if let Some(backup) = self.backups.get_mut(label) {
+            backup.leads_to = Timestamp::MIN;
+        }
+    }
+
     /// Returns `era` and its ancestors, each with the time up to which its commits are part of the data of `time`.
     fn lineage(&self, era: EraId, time: Timestamp) -> BTreeMap<EraId, Timestamp> {
         let parent = |&(era, time): &(EraId, Timestamp)| {

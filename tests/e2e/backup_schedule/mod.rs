@@ -5,6 +5,7 @@ mod checks;
 mod hosts;
 mod ledger;
 mod periods;
+mod repositories;
 mod schedule;
 mod steps;
 mod writer;
@@ -35,12 +36,24 @@ const STEPS: &str = "PRIMACY_TEST_STEPS";
 const NEWEST_PGBACKREST: &str = "PRIMACY_TEST_NEWEST_PGBACKREST";
 
 const SHORT: &str = "CutLeader Flood LoseLeader Repair ReturnEmpty Backup Replace Timer ReplaceEarlier Timer Vanish Timer";
+const DAMAGE: &str = "Verify DamageWal Timer DamageBackup Timer Verify";
+const STRAY: &str = "CutSecond Write Switchover Repair RestoreSecond Stray Verify LoseAll Return";
 /// A number of steps that includes almost every kind of incident.
-const LONG: &str = "45";
+const LONG: &str = "60";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_with_pgbackrest() -> Result<()> {
     run(&programs::pgbackrest()?, SHORT, None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_files_with_pgbackrest() -> Result<()> {
+    run(&programs::pgbackrest()?, DAMAGE, None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_repository_and_stray_timeline_with_pgbackrest() -> Result<()> {
+    run(&programs::pgbackrest()?, STRAY, None).await
 }
 
 mod long {
@@ -78,6 +91,12 @@ struct Run {
     way_back: Option<String>,
     /// Times of commits whose WAL has vanished.
     holes: Vec<Timestamp>,
+    /// A restore tries a damaged WAL file, which might have been repaired.
+    has_damaged_wal: bool,
+    /// The timelines that test copies have archived, and when.
+    strays: Vec<(u32, Timestamp)>,
+    /// The end of the last backup in the second repository.
+    second_backup: Option<Timestamp>,
     /// The ends of periods that were restored, with their timelines.
     tried_ends: BTreeSet<(Timestamp, u32)>,
     tally: Tally,
@@ -97,7 +116,13 @@ async fn run(pgbackrest: &Path, steps: &str, upgrade: Option<(u32, PathBuf)>) ->
     let repetition = format!("{SEED}={seed} {STEPS}='{}'", schedule::names(&steps));
     println!("{repetition}\n{layout:?}");
 
-    let hosts = Hosts::start(&layout, pgbackrest, upgrade).await?;
+    let hosts = Hosts::start(
+        &layout,
+        steps.contains(&Step::CutSecond),
+        pgbackrest,
+        upgrade,
+    )
+    .await?;
     let ledger = Rc::new(RefCell::new(Ledger::new()));
     let mut run = Run {
         writer: Writer::start(&hosts.cluster, &ledger).await?,
@@ -108,6 +133,9 @@ async fn run(pgbackrest: &Path, steps: &str, upgrade: Option<(u32, PathBuf)>) ->
         replaced_to: None,
         way_back: None,
         holes: Vec::new(),
+        has_damaged_wal: false,
+        strays: Vec::new(),
+        second_backup: None,
         tried_ends: BTreeSet::new(),
         tally: Tally::default(),
     };

@@ -60,6 +60,16 @@ impl Periods {
         Ok(Periods { all, printed })
     }
 
+    /// Returns the period that is printed as tested.
+    pub(super) fn tested(&self) -> Option<RangeInclusive<Timestamp>> {
+        let line = self
+            .printed
+            .lines()
+            .find_map(|it| it.strip_prefix("Tested: "))?;
+        let (from, to) = line.split_once(" to ")?;
+        Some(from.parse().ok()?..=to.parse().ok()?)
+    }
+
     pub(super) fn containing(&self, time: Timestamp) -> Option<&Period> {
         self.all.iter().rfind(|it| it.span.contains(&time))
     }

@@ -43,7 +43,11 @@ steps! {
     /// The leader can no longer use the repository.
     CutLeader,
     CutAll,
-    /// All members can use the repository again.
+    /// The second repository gets a backup, and then fails for all members.
+    CutSecond,
+    /// It alone must restore everything since that backup.
+    RestoreSecond,
+    /// All members can use the repositories again.
     Repair,
     /// A WAL file after the last backup vanishes from the repository.
     Vanish,
@@ -51,6 +55,14 @@ steps! {
     VanishDelayed,
     /// Any WAL file vanishes, perhaps one that a backup needs.
     VanishAny,
+    /// Runs `backup verify`, which must pass.
+    Verify,
+    /// A WAL file after the last backup is damaged, and `backup verify` must find that.
+    DamageWal,
+    /// The same for a file of the last backup.
+    DamageBackup,
+    /// A test copy deletes all rows, and archives its timeline.
+    Stray,
     /// Runs `restore --replace` to any restorable time of this major version.
     Replace,
     /// The second attempt: to the last target, or a little earlier.
@@ -112,6 +124,17 @@ fn incidents(dice: &mut StdRng) -> Vec<Vec<Step>> {
         vec![any(&[Vanish, VanishDelayed]), Timer],
         vec![VanishDelayed, any(&[Switchover, LoseAll]), Return, Timer],
         vec![VanishAny, FullBackup],
+        vec![Verify, DamageWal, Timer],
+        vec![DamageBackup, Timer, Verify],
+        vec![
+            CutSecond,
+            any(&write),
+            any(&[Switchover, LoseLeader]),
+            Repair,
+            any(&back),
+            RestoreSecond,
+        ],
+        vec![Stray, any(&[Backup, Verify]), LoseAll, Return],
         vec![Replace, any(&[Switchover, Write]), Timer],
         vec![any(&[LoseLeader, LoseStandby]), Replace, ReturnLate, Timer],
         vec![Replace, any(&[ReplaceEarlier, WayBack]), Timer],

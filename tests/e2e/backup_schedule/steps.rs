@@ -1,5 +1,6 @@
 //! Performs the steps, and records their effects in the ledger.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -73,6 +74,12 @@ impl Run {
             Step::Vanish => self.vanish(false).await,
             Step::VanishDelayed => self.vanish(true).await,
             Step::VanishAny => self.vanish_any().await,
+            Step::CutSecond => self.cut_second().await,
+            Step::RestoreSecond => self.restore_second().await,
+            Step::Verify => self.verify().await,
+            Step::DamageWal => self.damage_wal().await,
+            Step::DamageBackup => self.damage_backup().await,
+            Step::Stray => self.stray().await,
             Step::Replace => self.replace_anywhere().await,
             Step::ReplaceEarlier => self.replace_earlier().await,
             Step::WayBack => self.go_back().await,
@@ -247,10 +254,17 @@ impl Run {
     }
 
     fn repair(&mut self) -> Result<()> {
+        self.hosts.second_works = self.hosts.second_works.and(Some(true));
         (self.hosts.members()).try_for_each(|it| self.hosts.set_access(it, Access::Works))
     }
 
     async fn vanish(&mut self, is_delayed: bool) -> Result<()> {
+        std::fs::remove_file(self.doomed_file(is_delayed).await?)?;
+        self.wait_critical_problem(true).await
+    }
+
+    /// Archives commits in several WAL files, and returns one in the middle. The ledger counts it as lost.
+    pub(super) async fn doomed_file(&mut self, is_delayed: bool) -> Result<PathBuf> {
         if is_delayed {
             self.cut(self.hosts.members())?;
         }
@@ -263,12 +277,12 @@ impl Run {
 
         let files = self.hosts.wal_files();
         let file = files.iter().rfind(|it| name_of(it).starts_with(&name));
-        std::fs::remove_file(file.with_context(|| format!("{name} is not archived"))?)?;
-        println!("    {name} has vanished");
+        let file = file.with_context(|| format!("{name} is not archived"))?;
+        println!("    {name} is lost");
         let archived = self.ledger.borrow().archived;
         self.ledger.borrow_mut().break_wal_after(archived);
         self.due = Due::AfterHole;
-        self.wait_critical_problem(true).await
+        Ok(file.clone())
     }
 
     async fn vanish_any(&mut self) -> Result<()> {
