@@ -12,12 +12,12 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
     if s.local.tags.nostream() {
         return Upstream::Nobody;
     }
-    if remote::follows_remote(s, cluster) {
-        return remote::upstream(s.global, cluster.is_led_by(s.me()));
-    }
     if s.has_diverged() {
         // PostgreSQL would stream from a timeline that only has the same number.
         return Upstream::Nobody;
+    }
+    if remote::follows_remote(s, cluster) {
+        return remote::upstream(s.global, cluster.is_led_by(s.me()));
     }
     let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
     named
