@@ -241,6 +241,15 @@ fn manage_synchronous_standby_names(
 ) {
     let name = "synchronous_standby_names";
     if effective.global.synchronous_mode == SynchronousMode::Off {
+        // The commits of a primary whose cluster has become a standby cluster keep waiting, so that `/sync` stays true.
+        let is_being_demoted =
+            effective.global.standby_cluster.is_some() && role.is_some_and(Role::accepts_writes);
+        if let Some(names) = managed
+            .synchronous_standby_names
+            .filter(|_| is_being_demoted)
+        {
+            parameters.insert(name, names);
+        }
         return;
     }
     let strict = effective.global.synchronous_mode_strict && role.is_some_and(Role::accepts_writes);
