@@ -19,7 +19,7 @@ use crate::conninfo::Conninfo;
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Time between two tests of the hosts. Each test costs a server one short process.
-const TEST_INTERVAL: Duration = Duration::from_secs(2);
+const TEST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first version that changes `primary_conninfo` without a restart.
 const RELOADS_SINCE: u32 = 13;
@@ -27,17 +27,19 @@ const RELOADS_SINCE: u32 = 13;
 /// The order of an upstream's hosts. A task keeps it current until this value is dropped.
 pub(crate) struct HostOrder {
     configured: Conninfo,
-    current: watch::Receiver<Conninfo>,
+    /// The order, and whether a host is silent.
+    current: watch::Receiver<(Conninfo, bool)>,
 }
 
 impl HostOrder {
     fn watch(configured: Conninfo) -> Self {
-        let (sender, current) = watch::channel(configured.clone());
+        let (sender, current) = watch::channel((configured.clone(), false));
         let mut order = configured.clone();
         tokio::spawn(async move {
             while !sender.is_closed() {
-                order = silent_last(&order).await;
-                sender.send_replace(order.clone());
+                let tested = test_hosts(&order).await;
+                order = tested.0.clone();
+                sender.send_replace(tested);
                 sleep(TEST_INTERVAL).await;
             }
         });
@@ -48,7 +50,11 @@ impl HostOrder {
     }
 
     pub(crate) fn addresses(&self) -> Vec<(String, u16)> {
-        self.current.borrow().addresses()
+        self.current.borrow().0.addresses()
+    }
+
+    pub(crate) fn has_silent_host(&self) -> bool {
+        self.current.borrow().1
     }
 }
 
@@ -65,25 +71,29 @@ impl Server {
 
     pub(crate) fn in_host_order(&self, upstream: Conninfo) -> Conninfo {
         self.memory(|memory| match &memory.host_order {
-            Some(order) if order.configured == upstream => order.current.borrow().clone(),
+            Some(order) if order.configured == upstream => order.current.borrow().0.clone(),
             _ => upstream,
         })
     }
 }
 
 pub(crate) async fn silent_last(target: &Conninfo) -> Conninfo {
+    test_hosts(target).await.0
+}
+
+async fn test_hosts(target: &Conninfo) -> (Conninfo, bool) {
     let addresses = target.addresses();
     if addresses.len() == 1 {
-        return target.clone();
+        return (target.clone(), false);
     }
     let silent = join_all(addresses.iter().map(is_silent)).await;
     if silent.is_sorted() {
-        return target.clone();
+        return (target.clone(), silent.contains(&true));
     }
     let ordered = addresses.into_iter().zip(silent).sorted_by_key(|it| it.1);
     let (hosts, ports): (Vec<String>, Vec<u16>) = ordered.map(|it| it.0).unzip();
     let target = target.clone().with("host", &hosts.join(","));
-    target.with("port", &ports.iter().join(","))
+    (target.with("port", &ports.iter().join(",")), true)
 }
 
 async fn is_silent((host, port): &(String, u16)) -> bool {

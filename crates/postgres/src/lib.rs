@@ -59,6 +59,7 @@ mod server_log;
 pub mod services;
 mod session;
 mod settings;
+mod slot_claim;
 mod slot_files;
 mod slots;
 mod stale_lock;

@@ -51,6 +51,7 @@ pub(crate) struct Memory {
     /// The timeline that the standby follows instead of the latest one.
     pub(crate) fixed_timeline: Option<Timeline>,
     pub(crate) host_order: Option<crate::host_order::HostOrder>,
+    pub(crate) is_claiming_slot: bool,
     pub(crate) failing_archive: Option<crate::failing_archive::FailingArchive>,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,

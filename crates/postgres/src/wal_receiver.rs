@@ -10,13 +10,18 @@ use procfs::net::TcpState;
 use procfs::process::{FDTarget, Process};
 use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{Error, Server, postmaster};
 
 /// The wait event was renamed in version 17.
 const CONNECTING: &str = "SELECT pid FROM pg_catalog.pg_stat_activity \
      WHERE backend_type = 'walreceiver' AND pg_catalog.lower(wait_event) = 'libpqwalreceiverconnect'";
+
+/// Age at which a receiver that waits for a host is ended, if the silent hosts are last in its list. A round trip takes far less.
+const SILENT_HOST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for the startup process to notice the end of the receiver. An earlier reload would not shorten its next wait.
+const EXIT_DELAY: Duration = Duration::from_millis(100);
 
 impl Server {
     /// Returns whether WAL may be arriving. An idle receiver has reached the end of a timeline, and may stay indefinitely.
@@ -27,6 +32,7 @@ impl Server {
 
     /// Makes the standby connect to its upstream now. First ends a receiver that has not logged in within `timeout`.
     pub async fn reconnect(&self, timeout: Duration, deadline: Instant) -> Result<(), Error> {
+        self.claim_slot();
         let rows = self.query(CONNECTING, deadline).await?;
         let receiver = rows
             .first()
@@ -41,6 +47,20 @@ impl Server {
                 age(receiver).as_secs()
             );
             end_receiver(receiver.pid)?;
+        } else if let Some(receiver) = receiver
+            && self.memory(|memory| {
+                memory
+                    .host_order
+                    .as_ref()
+                    .is_some_and(|it| it.has_silent_host())
+            })
+            && age(receiver) >= SILENT_HOST_TIMEOUT
+            && awaits_host(receiver.pid)
+        {
+            // The receiver has passed the hosts that respond. One of them may have been promoted since.
+            end_receiver(receiver.pid)?;
+            let _ = timeout_at(deadline, postmaster::postmaster_death(receiver)).await;
+            sleep(EXIT_DELAY).await;
         }
         // A reload interrupts PostgreSQL's wait between two connection attempts.
         self.reload(deadline).await
