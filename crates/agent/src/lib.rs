@@ -18,6 +18,7 @@ mod jobs;
 pub mod journal;
 pub mod logging;
 mod member_addresses;
+mod other_sites;
 mod overload;
 mod panics;
 pub mod peers;

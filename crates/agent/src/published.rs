@@ -57,6 +57,8 @@ pub struct StatusSnapshot {
     pub replay: primacy_ha::ReplayMeter,
     /// Why the member's data may not lead or be replaced, and the text.
     pub data_problem: Option<(ProblemKind, String)>,
+    /// What this member knows about the linked sites, if it asks them.
+    pub linked_sites: Vec<primacy_model::link::SiteReport>,
     /// The member to choose while none leads.
     pub advice: Option<primacy_ha::Advice>,
     /// The primary that wrote the end of the local WAL, and its timeline.

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use primacy_model::SlotKind;
+use primacy_model::link::{Links, Site};
 use serde_json::Value;
 
 use crate::parameters::{self, values::recovery_parameter};
@@ -74,6 +75,7 @@ pub struct GlobalConfig {
     pub member_slots_ttl: Option<Duration>,
     /// Set when this whole cluster follows another one.
     pub standby_cluster: Option<StandbyCluster>,
+    pub links: Links,
     pub use_slots: bool,
     /// Slots to keep through failovers, by name.
     pub permanent_slots: IndexMap<String, PermanentSlot>,
@@ -174,6 +176,21 @@ pub struct SlotMatcher {
 }
 
 impl GlobalConfig {
+    /// Returns the entries of `standby_cluster.host`.
+    pub fn upstream_hosts(&self) -> impl Iterator<Item = &str> {
+        let list = self.standby_cluster.iter().flat_map(|it| &it.host);
+        list.flat_map(|it| it.split(',')).map(str::trim)
+    }
+
+    /// Returns the linked site that this standby cluster follows. The only linked site may also be reached through a proxy.
+    pub fn upstream_site(&self) -> Option<&Site> {
+        let sites = &self.links.others;
+        sites.values().find(|site| {
+            self.upstream_hosts()
+                .any(|host| sites.len() == 1 || site.hosts.iter().any(|it| it == host))
+        })
+    }
+
     /// Returns the maximum `fencing.safety_margin`. With a larger one, the fence could kill a leader whose renewal may still succeed: a
     /// renewal starts `loop_wait` after the previous one and may take `retry_timeout`.
     pub fn longest_fencing_margin(&self) -> Duration {
@@ -270,6 +287,7 @@ impl GlobalConfig {
             pause: read.bool("pause"),
             member_slots_ttl: read.member_slots_ttl(),
             standby_cluster,
+            links: Links::of(&dynamic),
             use_slots: match dynamic.get("postgresql").and_then(|p| p.get("use_slots")) {
                 None => true,
                 Some(value) => parse_bool(value).unwrap_or(false),

@@ -16,7 +16,10 @@ use crate::server::{
     failed_start, foreign_start, hang, in_flight, process_absent, read_only, starting,
 };
 use crate::situation::{Situation, StoreView};
-use crate::{bootstrap, failsafe, follow, leader, lost_wal, operation, promotion, race, upgrade};
+use crate::{
+    bootstrap, failsafe, follow, leader, lost_wal, operation, promotion, race, standby_cluster,
+    upgrade,
+};
 
 /// Returns the next step and its reasons.
 pub fn decide(situation: &Situation<'_>) -> Decision {
@@ -108,6 +111,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return Ok(step);
     }
     if let Some(step) = foreign_start::decide(s, cluster, why) {
+        return Ok(step);
+    }
+    if owner && let Some(step) = standby_cluster::give_up(s, cluster, why)? {
         return Ok(step);
     }
     if let Some(step) = starting::decide(s, cluster, why)? {

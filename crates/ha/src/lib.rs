@@ -18,6 +18,7 @@ mod follow;
 mod forecast;
 mod leader;
 mod lease;
+pub mod link;
 mod lost_wal;
 mod machine;
 mod member;

@@ -939,6 +939,16 @@ rules! {
         reason: "All members of a standby cluster follow the remote primary.",
         remedy: "To make the cluster independent again, run `primacy promote-cluster`.",
     }
+    StandbyClusterSuperseded = "standby-cluster.superseded" {
+        condition: "A site that starts asks its linked sites first, and stays read-only if one was promoted later than itself. Without a response within 3 s, it starts.",
+        reason: "The hosts of a lost site boot when the power returns, and clients may still reach them.",
+        remedy: "Run `primacy demote-cluster` to follow the other site. If its promotion was only a test, run `primacy promote-cluster` here instead.",
+    }
+    StandbyClusterGiveUp = "standby-cluster.give-up" {
+        condition: "A standby leader releases the lock before `reinit`. It also does so if its WAL has diverged, no rewind is possible now, and another member can lead.",
+        reason: "The other members receive WAL only through the standby leader.",
+        remedy: "`primacy check` shows whether the member needs `reinit`.",
+    }
 
     PauseStopped = "pause.stopped" {
         condition: "In a paused cluster, a stopped PostgreSQL server stays stopped and gives up the leader lock.",

@@ -13,6 +13,7 @@ use crate::failsafe::state::Failsafe;
 use crate::follow::state::FollowProgress;
 use crate::leader::state::{Demotion, PromotionProgress};
 use crate::lease::state::{FenceState, Lease};
+use crate::link::LinkProgress;
 use crate::lost_wal::state::OwnWal;
 use crate::operation::state::{PendingOperation, Shutdown};
 use crate::race::state::{Peers, RaceProgress};
@@ -152,6 +153,8 @@ pub struct Memory {
     pub promotion: PromotionProgress,
     /// The connection of a standby to its upstream.
     pub follow: FollowProgress,
+    /// What the linked sites have answered.
+    pub link: LinkProgress,
     /// A major upgrade.
     pub upgrade: UpgradeProgress,
 }
@@ -186,6 +189,7 @@ impl Default for Memory {
             replay: ReplayMeter::default(),
             promotion: PromotionProgress::default(),
             follow: FollowProgress::default(),
+            link: LinkProgress::default(),
             upgrade: UpgradeProgress::default(),
         }
     }

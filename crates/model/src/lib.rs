@@ -14,6 +14,7 @@ mod failover;
 mod group;
 mod history;
 mod journal;
+pub mod link;
 mod lsn;
 mod member;
 mod name;

@@ -39,6 +39,7 @@ mod host_order;
 mod last_wal;
 mod listening;
 mod observe;
+mod other_site;
 mod pgpass;
 mod postmaster;
 mod priority;

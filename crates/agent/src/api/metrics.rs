@@ -8,6 +8,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::scalar::python_float;
+use primacy_model::link::SiteReport;
 use primacy_model::{PATRONI_VERSION, ReplicationState, Role, State};
 
 use super::status::{Standby, Status};
@@ -218,6 +219,7 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         );
     }
     page.diagnosis(&published.diagnosis, published.verdict.as_deref());
+    page.linked_sites(&published.linked_sites);
     page.text
 }
 
@@ -246,6 +248,30 @@ impl Page {
             "primacy_postgres_hang_seconds",
             "For how long Postgres has not answered a probe, 0 if it does.",
             probes.into(),
+        );
+    }
+
+    fn linked_sites(&mut self, sites: &[SiteReport]) {
+        let name = |site: &SiteReport| format!("linked_site=\"{}\"", label(&site.name));
+        let role =
+            |site: &SiteReport| (format!("{},role=\"{}\"", name(site), site.role.as_str()), 1);
+        let figures = |figure: fn(&SiteReport) -> Option<u64>| {
+            Vec::from_iter(sites.iter().filter_map(|it| Some((name(it), figure(it)?))))
+        };
+        self.labelled(
+            "primacy_linked_site_role",
+            "Value is 1 for the role of each linked site.",
+            sites.iter().map(role).collect(),
+        );
+        self.labelled(
+            "primacy_linked_site_lag_seconds",
+            "Age of the oldest WAL that the standby site has not received.",
+            figures(|it| it.lag_seconds),
+        );
+        self.labelled(
+            "primacy_linked_site_last_contact_timestamp_seconds",
+            "Epoch seconds at which a linked site last responded.",
+            figures(|it| Some(it.last_contact?.as_second().unsigned_abs())),
         );
     }
 

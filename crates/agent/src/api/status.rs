@@ -172,6 +172,9 @@ impl<'a> Status<'a> {
             "logger_queue_size": log.map(|log| log.queued),
             "logger_records_lost": log.map(|log| log.lost).filter(|lost| *lost > 0),
         });
+        if !published.linked_sites.is_empty() {
+            document["linked_sites"] = json!(published.linked_sites);
+        }
         if let Value::Object(fields) = &mut document {
             // A server that responds has a timeline, even if it is unknown.
             fields.retain(|name, value| !value.is_null() || (name == "timeline" && wal.is_some()));

@@ -142,6 +142,13 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     found
 }
 
+/// Only the leader reports these problems, because only its role is that of the site.
+pub(super) fn of_linked_sites(status: &StatusSnapshot) -> impl Iterator<Item = &Problem> {
+    let leads = status.lease_until.is_some() || status.role == Role::Primary;
+    let reports = status.linked_sites.iter().filter(move |_| leads);
+    reports.filter_map(|it| it.problem.as_ref())
+}
+
 pub(super) fn observed_slots(status: &StatusSnapshot) -> &[ReplicationSlot] {
     let wal = status.observation.wal.as_ref();
     wal.and_then(|it| it.slots.as_deref()).unwrap_or_default()

@@ -10,11 +10,13 @@ use tokio::time::Instant;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Conditions that every switchover, restart, or busy minute causes for a moment. They are problems only if they last.
-const TRANSIENT: [ProblemKind; 15] = [
+const TRANSIENT: &[ProblemKind] = &[
     ProblemKind::RouterLost,
     ProblemKind::NoLeader,
     ProblemKind::NoCandidate,
     ProblemKind::NotPromoted,
+    ProblemKind::NoSiteWritable,
+    ProblemKind::SiteDisconnected,
     ProblemKind::StoreMemberSilent,
     ProblemKind::NotStreaming,
     ProblemKind::NotOpen,

@@ -254,6 +254,10 @@ impl Monitor {
                 &self.collected_log().await,
             ));
         }
+        findings.extend(cluster::of_linked_sites(&status).cloned());
+        if findings.iter().any(|it| it.is(ProblemKind::SiteSuperseded)) {
+            findings.retain(|it| !it.is(ProblemKind::NotPromoted));
+        }
         let of_upgrade = status.upgrade_problem.clone();
         findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
         let promise_end = promise_end(&status);
@@ -544,6 +548,7 @@ fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
         (
             server.archive_failure.is_some(),
             status.failures.refused_write.is_some(),
+            Vec::from_iter(cluster::of_linked_sites(status).map(|it| it.id.clone())),
             failures
                 .steps
                 .iter()

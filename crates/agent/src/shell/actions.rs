@@ -456,7 +456,11 @@ impl Shell {
             upgrader: Arc::clone(&self.postgres.upgrader),
             salvager: Salvager::new(
                 &effective.local.name,
-                self.machine.view().map(|(view, _)| view),
+                // The leader of a site that has returned may have the same lost commits.
+                self.machine
+                    .view()
+                    .map(|(view, _)| view)
+                    .filter(|_| global.upstream_site().is_none()),
                 &self.peers,
                 &self.outputs.journal,
             ),

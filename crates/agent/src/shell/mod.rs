@@ -39,6 +39,7 @@ use crate::failing_steps::FailingSteps;
 use crate::fencing::{FenceSupervisor, Fencing};
 use crate::journal::Journal;
 use crate::logging::Logging;
+use crate::other_sites::SiteWatch;
 use crate::problems::warn_of_lost_standby;
 use crate::published::StatusSnapshot;
 use crate::pulse::SharedContact;
@@ -124,6 +125,8 @@ struct Outputs {
     /// These wake the tasks that only synchronous replication needs. Waiting for `published` would wake them after every event.
     pulses_needed: Arc<Notify>,
     standby_watch_needed: Arc<Notify>,
+    /// The same for the task that only linked sites need.
+    site_watch_needed: Arc<Notify>,
     doubt: SharedDoubt,
     routers: Routers,
     supervisor: SystemdNotifier,
@@ -232,6 +235,13 @@ impl Shell {
         tokio::spawn(crate::member_addresses::keep_resolved(
             parts.published.subscribe(),
         ));
+        let site_watch_needed = Arc::default();
+        let sites = SiteWatch {
+            server: parts.server.clone(),
+            store: parts.store.clone(),
+            events: events.clone(),
+        };
+        tokio::spawn(sites.run(parts.published.subscribe(), Arc::clone(&site_watch_needed)));
         let doubt = parts.standbys.doubt.clone();
         let verifier = Verifier {
             doubt: doubt.clone(),
@@ -306,6 +316,7 @@ impl Shell {
                 published: parts.published,
                 pulses_needed,
                 standby_watch_needed,
+                site_watch_needed,
                 doubt,
                 routers: parts.routers,
                 supervisor: parts.supervisor,

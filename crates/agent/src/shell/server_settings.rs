@@ -50,8 +50,16 @@ impl Shell {
             force_hot_standby_feedback: memory.slots.hot_standby_feedback,
             ..Managed::default()
         };
-        self.configuration
-            .server_settings(Some(self.postgres.version), role, managed)
+        let mut settings =
+            self.configuration
+                .server_settings(Some(self.postgres.version), role, managed);
+        if let Some(announcement) = primacy_ha::link::announcement(self.machine.global()) {
+            let text = serde_json::json!(announcement).to_string();
+            settings
+                .parameters
+                .insert(primacy_model::link::PARAMETER.into(), text);
+        }
+        settings
     }
 
     /// Rebuilds the server's settings for another major version.

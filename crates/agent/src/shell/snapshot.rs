@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Shell;
 use crate::published::StatusSnapshot;
-use crate::{clock, pulse, silent_standbys};
+use crate::{clock, other_sites, pulse, silent_standbys};
 
 impl Shell {
     pub(super) fn publish(&mut self) {
@@ -59,7 +59,10 @@ impl Shell {
                 may_have_diverged: memory.divergence.suspicion().is_some(),
                 has_lost_wal: machine.has_lost_wal(),
                 replay: memory.replay,
-                data_problem: machine.data_problem(&effective.local.scope),
+                data_problem: machine
+                    .data_problem(&effective.local.scope)
+                    .or_else(|| machine.site_problem(&effective.local.scope, clock::now())),
+                linked_sites: memory.link.reports.clone(),
                 advice: machine.advice(),
                 wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
@@ -86,6 +89,9 @@ impl Shell {
         }
         if silent_standbys::watched_cluster(&status).is_some() {
             self.outputs.standby_watch_needed.notify_one();
+        }
+        if other_sites::linked_cluster(&status).is_some() {
+            self.outputs.site_watch_needed.notify_one();
         }
         self.outputs.supervisor.status(self.machine.outcome());
     }

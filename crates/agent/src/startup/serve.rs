@@ -243,6 +243,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         has_lost_wal: false,
         replay: Default::default(),
         data_problem: None,
+        linked_sites: Vec::new(),
         advice: None,
         wal_writer: None,
         state: if observation.wal.is_some() {

@@ -37,12 +37,14 @@ pub enum Writes {
     Doubtful,
     /// The cluster follows another one.
     Elsewhere,
+    /// A linked site accepts writes too.
+    InTwoSites,
 }
 
 impl Writes {
     pub fn work(&self) -> Option<bool> {
         match self {
-            Writes::On(_) => Some(true),
+            Writes::On(_) | Writes::InTwoSites => Some(true),
             Writes::Failing | Writes::StoppedFor(_) | Writes::Stopped => Some(false),
             Writes::Untested(_) | Writes::Endangered | Writes::Doubtful | Writes::Elsewhere => None,
         }
@@ -67,6 +69,9 @@ pub struct Incident {
 impl Incident {
     /// Returns `None` on a calm day. There is no `cluster` while the store does not respond.
     pub fn of(cluster: Option<&Cluster>, documents: &Documents<'_>) -> Option<Self> {
+        if let Some(incident) = documents.values().flatten().find_map(|it| of_sites(it)) {
+            return Some(incident);
+        }
         let mut incident = match cluster {
             Some(cluster) => with_store(cluster, documents)?,
             None => {
@@ -110,6 +115,7 @@ impl Incident {
             }
             Writes::Stopped => format!("Writes have stopped: {happening}."),
             Writes::Doubtful => format!("Writes may have stopped: {happening}."),
+            Writes::InTwoSites => format!("Split brain: {happening}."),
             Writes::Elsewhere => format!("In this standby cluster, {happening}."),
         }
     }
@@ -119,6 +125,35 @@ impl fmt::Display for Incident {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.headline(), self.remedy)
     }
+}
+
+/// Returns the incident if two linked sites accept writes, or if this one cannot because of the other.
+fn of_sites(document: &Value) -> Option<Incident> {
+    let kinds = [
+        (
+            ProblemKind::BothSitesWritable,
+            Writes::InTwoSites,
+            "two sites accept writes",
+        ),
+        (
+            ProblemKind::NoSiteWritable,
+            Writes::Stopped,
+            "neither site has a primary",
+        ),
+        (
+            ProblemKind::SiteSuperseded,
+            Writes::Stopped,
+            "this site stays read-only, because the other one has been promoted",
+        ),
+    ];
+    let (_, writes, happening) = kinds
+        .into_iter()
+        .find(|it| problem(document, it.0).is_some())?;
+    Some(Incident::new(
+        writes,
+        happening,
+        "The critical problem names the next command.",
+    ))
 }
 
 fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> {

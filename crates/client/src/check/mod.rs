@@ -28,6 +28,7 @@ use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
 use primacy_ha::{Forecast, PeerReport, Peers, Rule, SilenceTimeout};
+use primacy_model::link::SiteReport;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
     ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile,
@@ -188,6 +189,8 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         doubt: None,
         incident: facts.incident(),
         operation: LongOperation::of(cluster, facts.now),
+        linked_sites: (cluster.leader_name().and_then(|it| facts.of(it)))
+            .map_or_else(Vec::new, |it| SiteReport::list_of(&it.status)),
         is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
         backups: facts.backups(),
         advice: cluster.triage(
@@ -334,6 +337,8 @@ impl Facts<'_> {
                 periods: (self.cluster.leader_name().and_then(|it| self.of(it)))
                     .map_or_else(Vec::new, |it| it.restorable.clone()),
             },
+            // The primary site takes the backups.
+            None if self.global.standby_cluster.is_some() => Backups::Unknown,
             None if section.is_some_and(|it| {
                 it["parameters"]["archive_command"] == primacy_model::NO_ARCHIVE
             }) =>

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
+use primacy_model::link::SiteReport;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{BackupResults, Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
 use serde_json::{Value, json};
@@ -39,6 +40,7 @@ pub struct Report {
     /// The databases that have unlogged tables.
     pub unlogged: Vec<String>,
     pub sites: Vec<SiteLine>,
+    pub linked_sites: Vec<SiteReport>,
     pub prospects: Vec<Prospect>,
     pub problems: Vec<Problem>,
     /// Members whose agents cannot test their servers.
@@ -163,6 +165,7 @@ impl Report {
             exceptions: Vec::new(),
             unlogged: Vec::new(),
             sites: Vec::new(),
+            linked_sites: Vec::new(),
             prospects: Vec::new(),
             problems: Vec::new(),
             untested: Vec::new(),
@@ -358,6 +361,11 @@ impl Report {
                     .map(|it| format!("{it}.")),
             );
         let mut text = String::from_iter(first.map(|it| escape::line(&it) + "\n")) + &self.notes();
+        text.extend(
+            self.linked_sites
+                .iter()
+                .map(|it| escape::line(&it.to_string()) + "\n"),
+        );
         text.extend(self.backups.lines().into_iter().map(|it| it + "\n"));
         let problems = [&self.problems[..], &self.advice].concat();
         if !problems.is_empty() {
@@ -417,6 +425,7 @@ impl Report {
         json!({
             "incident": incident, "failover": failover, "problems": problems, "untested": self.untested, "not_tested": self.not_tested,
             "sites": (self.works() == Some(true)).then_some(&self.sites),
+            "linked_sites": self.linked_sites,
             "routers": self.routers,
             "operation": self.operation.as_ref().map(|it| it.kind),
             "advice": self.advice,

@@ -31,9 +31,13 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let wait = context.options.is_set("wait");
     let remote = context.connect()?;
     let clusters = Clusters::read(context, &remote, &target).await?;
+    // The leader of a linked standby cluster copies the other site.
+    let includes_leader = primacy_client::global_config(clusters.main())
+        .upstream_site()
+        .is_some();
     let purpose = Purpose {
         action: "reinitialize",
-        role: "replica",
+        role: if includes_leader { "member" } else { "replica" },
         ask: true,
     };
     let members = choose(context, &target, &clusters, purpose).await?;

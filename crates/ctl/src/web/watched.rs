@@ -66,6 +66,7 @@ pub(super) struct Verdict {
     pub(super) notes: String,
     pub(super) at: Timestamp,
     pub(super) backups: primacy_client::check::Backups,
+    pub(super) linked_sites: Vec<primacy_model::link::SiteReport>,
     /// The problems that no member publishes.
     findings: Vec<Problem>,
 }
@@ -250,6 +251,7 @@ impl Watched {
             report.routers.clear();
             let verdict = Verdict {
                 backups: std::mem::take(&mut report.backups),
+                linked_sites: std::mem::take(&mut report.linked_sites),
                 sentence,
                 works: report.works(),
                 notes: report.notes()

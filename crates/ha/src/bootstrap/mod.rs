@@ -178,6 +178,9 @@ pub(crate) fn first_job(global: &GlobalConfig) -> Job {
 /// Returns the member to copy: a running member tagged `clonefrom`, or else the leader. A source in this member's site goes first.
 /// This member's name selects among several.
 pub(crate) fn clone_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
+    if let Some(other_site) = crate::link::copy_source(s, cluster) {
+        return Some(other_site);
+    }
     let leader = cluster.leader_member()?;
     let mut willing: Vec<&Member> = s
         .others(cluster)

@@ -28,7 +28,7 @@ pub(crate) use upstream::upstream;
 const RECEIVER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two attempts to connect to the upstream at once. PostgreSQL tries by itself as well.
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time between observations of a standby that accepts no connections yet.
 const OPENING_INTERVAL: Duration = Duration::from_secs(1);
@@ -264,7 +264,7 @@ pub(crate) fn primary_timeline(cluster: &Cluster) -> Option<Timeline> {
 
 /// After a lost connection, PostgreSQL waits for `wal_retrieve_retry_interval`, 5 s by default, before it connects again. The
 /// upstream may be back earlier.
-fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+pub(crate) fn reconnect(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let (upstream, server) = s.memory.follow.configured.as_ref()?;
     let (name, reason) = match upstream {
         Upstream::Member { name, .. }

@@ -17,7 +17,7 @@ use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{replication, slots, standby_cluster, switchover, watchdog};
+use crate::{link, replication, slots, standby_cluster, switchover, watchdog};
 
 /// Time between observations during a promotion.
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
@@ -134,6 +134,9 @@ fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
     if s.wal().is_none() {
         why.summary("waiting for postgres to answer before the promotion");
         return Step::WaitUntil(s.now + PROMOTION_INTERVAL);
+    }
+    if let Some(step) = link::before_promotion(s, why) {
+        return step;
     }
     if let Some(problem) = replication::outdated_race(s, cluster) {
         why.record(Rule::LeaderSyncChanged, problem);

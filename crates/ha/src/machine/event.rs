@@ -35,6 +35,8 @@ pub enum Event {
     },
     /// The other members reported their status.
     PeersAnswered(Peers),
+    /// The linked sites were asked. The list is empty if this member has stopped asking.
+    SitesAnswered(Vec<primacy_model::link::SiteReport>),
     /// The members reported how they see the leader.
     PulsesAnswered(BTreeMap<MemberName, Option<Pulse>>),
     /// The synchronous standbys were asked to seal.

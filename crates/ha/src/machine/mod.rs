@@ -290,6 +290,7 @@ impl Machine {
                     self.decide(now, wall, actions);
                 }
             }
+            Event::SitesAnswered(reports) => self.sites_answered(reports, now),
             Event::LeaderSilent(silence) => self.leader_silent(silence, now, wall, actions),
             Event::LeaderResponds => self.leader_responds(now, wall, actions),
             Event::SealAsked { id, request } => self.asked_to_seal(id, request),

@@ -195,6 +195,7 @@ impl Machine {
         }
         self.server = observation;
         self.observed_at = now;
+        self.note_site_activity(now);
     }
 
     /// Updates the memory for the end of a pause, of a demotion, and of a leadership.
@@ -216,6 +217,7 @@ impl Machine {
                 self.memory.operation,
                 Some(PendingOperation::Reinitialize { .. })
             )
+            && !self.can_copy_other_site()
         {
             // No leader is left to copy, and the local data may be the last copy.
             self.memory.operation = None;

@@ -337,6 +337,7 @@ impl Machine {
                     JobReport::Done => self.memory.divergence.rewound(),
                     JobReport::OtherSystem(_) => self.compared(report, now),
                     JobReport::RewindLater(reason) => {
+                        self.memory.divergence.rewind_postponed();
                         actions.push(Action::Log(LogLevel::Info, reason));
                         self.retry_later(now);
                     }

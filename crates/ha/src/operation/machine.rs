@@ -45,9 +45,10 @@ impl Machine {
                 from_leader,
             } => {
                 let leader = self.view.as_ref().and_then(Cluster::leader_name);
-                let answer = if leader.is_none() {
+                let needs_leader = self.memory.role.accepts_writes() || !self.can_copy_other_site();
+                let answer = if needs_leader && leader.is_none() {
                     Answer::Refused("Cluster has no leader, can not reinitialize".into())
-                } else if leader == Some(&self.local.name) {
+                } else if needs_leader && leader == Some(&self.local.name) {
                     Answer::Refused("I am the leader, can not reinitialize".into())
                 } else if self.is_upgrading(true) {
                     Answer::Busy(upgrade)

@@ -63,7 +63,7 @@ pub(crate) fn decide(
             let source = match leader {
                 Some(leader) if *from_leader => bootstrap::member_source(leader, true),
                 Some(_) => bootstrap::clone_source(s, cluster),
-                None => None,
+                None => crate::link::copy_source(s, cluster),
             };
             let Some(source) = source else {
                 why.record(Rule::OperatorReinitialize, "there is no leader to copy");

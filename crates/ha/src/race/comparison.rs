@@ -26,7 +26,8 @@ pub(super) fn compare_with_peers(
         return Ok(false);
     };
     let mine = WalPosition::of(wal);
-    if check_lag && is_lagging(s, cluster, mine.position, why) {
+    // The last leader of a site that has returned may have published WAL that was given up since.
+    if check_lag && !crate::link::streams(s) && is_lagging(s, cluster, mine.position, why) {
         return Ok(false);
     }
     if s.global.check_timeline

@@ -72,7 +72,11 @@ pub(super) fn refusal(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> {
     }
     // An interrupted rewind has passed this rule, and has left nothing to protect.
     let is_valid = s.server.data_directory == DataDirectory::Valid;
-    if is_valid && evidence(s.me(), s.memory, s.server, cluster) != Evidence::Nothing {
+    // A standby cluster is compared with the remote primary, about which `/status` shows nothing.
+    if is_valid
+        && s.global.standby_cluster.is_none()
+        && evidence(s.me(), s.memory, s.server, cluster) != Evidence::Nothing
+    {
         let text = "the leader wrote the WAL that it lacks, and has not published why";
         return reason(Rule::DivergenceNewerCopy, text.into());
     }
@@ -102,8 +106,9 @@ impl Machine {
             evidence(&self.local.name, &self.memory, &self.server, view)
                 == Evidence::LeaderHasLostWal
         };
-        let is_found =
-            self.memory.divergence.has_diverged() && self.view.as_ref().is_some_and(found);
+        let is_found = self.memory.divergence.has_diverged()
+            && self.global.standby_cluster.is_none()
+            && self.view.as_ref().is_some_and(found);
         let known = &mut self.memory.divergence;
         known.is_newer =
             known.was_found() && (known.is_newer || self.server.newer_copy || is_found);

@@ -20,7 +20,8 @@ impl Machine {
         let Some(view) = &self.view else { return };
         let known = &mut self.memory.divergence;
         if let Some(wal) = &self.server.wal {
-            let left_history = match wal.is_primary() {
+            // A site that has returned may have given up the timelines of its `/history`.
+            let left_history = match wal.is_primary() || self.global.upstream_site().is_some() {
                 true => None,
                 false => view.left_timeline_before(wal.timeline_in_use(), wal.position()),
             };
@@ -116,6 +117,7 @@ impl Machine {
     pub(crate) fn compared(&mut self, report: JobReport, now: Moment) {
         let is_at_rest = self.is_standby_at_rest();
         let known = &mut self.memory.divergence;
+        known.is_rewind_postponed = false;
         known.former_primary &= !matches!(
             report,
             JobReport::Compared(Comparison::Same) | JobReport::SameToEnd

@@ -60,6 +60,8 @@ pub struct Divergence {
     pub(super) compared_at: Option<Moment>,
     /// When the WAL was last compared with the remote primary of a standby cluster.
     pub(super) remote_compared_at: Option<Moment>,
+    /// A rewind was postponed since the last comparison, because its source was not ready.
+    pub(super) is_rewind_postponed: bool,
 }
 
 impl Divergence {
@@ -159,6 +161,14 @@ impl Divergence {
     pub(crate) fn rewound(&mut self) {
         self.former_primary = false;
         self.state = RewindState::Succeeded;
+    }
+
+    pub(crate) fn rewind_postponed(&mut self) {
+        self.is_rewind_postponed = true;
+    }
+
+    pub(crate) fn was_rewind_tried(&self) -> bool {
+        self.is_rewind_postponed || self.state == RewindState::Failed
     }
 
     pub(crate) fn rewind_failed(&mut self) {

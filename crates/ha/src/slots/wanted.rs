@@ -76,11 +76,21 @@ pub(super) fn slots(s: &Situation<'_>, cluster: &Cluster) -> BTreeMap<String, De
             wanted.entry(name.clone()).or_insert_with(|| DesiredSlot {
                 kind: slot.kind.clone(),
                 holder: SlotConsumer::Permanent,
-                position: known(name),
+                position: position_of_upstream(s, name).or(known(name)),
             });
         }
     }
     wanted
+}
+
+/// Returns the position of the slot for the site that this one follows, which has all WAL that arrives here. An interrupted switch of sites
+/// leaves such a slot, and nothing else would advance it.
+fn position_of_upstream(s: &Situation<'_>, slot: &str) -> Option<Lsn> {
+    let is_upstreams = slot == primacy_model::link::slot(&s.global.upstream_site()?.name);
+    let wal = s
+        .wal()
+        .filter(|_| is_upstreams && crate::link::streams(s))?;
+    Some(wal.replay_lsn)
 }
 
 /// Returns the other members without the tag `nostream`.

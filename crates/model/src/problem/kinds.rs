@@ -38,7 +38,7 @@ impl ProblemKind {
     pub fn predecessor(self) -> Option<Self> {
         match self {
             Self::Stopped => Some(Self::Unreachable),
-            Self::NewerCopy | Self::OtherSystem => Some(Self::Diverged),
+            Self::NewerCopy | Self::OtherSystem | Self::NeedsCopy => Some(Self::Diverged),
             _ => None,
         }
     }
@@ -66,6 +66,14 @@ kinds! {
 
     SiteNotSurvived "site.not-survived" Warning: "No member would accept writes after the loss of this site: only the site has each commit, no member outside may lead, or it has half of the embedded store's votes."
         => "Set `synchronous_cross_site: prefer_remote`, add a member in another site, or move a vote to a witness in a third one. The text names the cause.";
+    BothSitesWritable "site.both-writable" Critical: "Split brain: this cluster and a linked site both accept writes."
+        => "Run `primacy demote-cluster` in the site whose commits you give up. They are saved as files.";
+    NoSiteWritable "site.none-writable" Critical: "This is a standby cluster, and the linked site that it follows accepts no writes either."
+        => "If both are standby clusters, run `primacy promote-cluster` in the site that the text names. Otherwise run `primacy check` in the other site.";
+    SiteSuperseded "site.superseded" Critical: "This site has started after the promotion of a linked site, and stays read-only."
+        => "Run `primacy demote-cluster` to follow that site. If its promotion was only a test, run `primacy promote-cluster` here instead.";
+    SiteDisconnected "site.disconnected" Warning: "A linked site does not respond, or has returned and is no standby cluster yet."
+        => "Check that site, and PostgreSQL's port between the sites in both directions. The text names the next command.";
 
     StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
         => "Check the store and the network with `primacy store status`.";
@@ -153,6 +161,8 @@ kinds! {
     Expired "credentials.expired" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles has expired. Open connections hide that until the next restart or failover."
         => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
 
+    NeedsCopy "replica.needs-copy" Warning: "A member of a linked standby cluster has WAL that the primary site lacks, and cannot be rewound."
+        => "Run `primacy reinit` for the member, even if it leads. Its commits are saved as files.";
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";
     NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."

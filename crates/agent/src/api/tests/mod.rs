@@ -54,6 +54,7 @@ pub(super) fn replica() -> StatusSnapshot {
         has_lost_wal: false,
         replay: Default::default(),
         data_problem: None,
+        linked_sites: Vec::new(),
         advice: None,
         wal_writer: None,
         dcs_last_seen: 1_795_216_450,

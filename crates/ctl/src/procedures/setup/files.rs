@@ -5,7 +5,7 @@ use std::path::Path;
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_config::{Map, own_roles};
-use primacy_model::NO_ARCHIVE;
+use primacy_model::{NO_ARCHIVE, link};
 use serde_json::{Value, json};
 
 use super::invitation::{Invitation, Role, endpoint};
@@ -229,6 +229,8 @@ pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], 
         "parameters": {"archive_mode": "on", "archive_command": NO_ARCHIVE},
     }});
     let mut settings = with_access(settings, record, rules, user);
+    // The other sites of that cluster are not those of this one.
+    settings.retain(|key, _| ![link::OWN_KEY, link::OTHERS_KEY].contains(&key.as_str()));
     primacy_config::scalar::patch(
         &mut settings,
         &patch.as_object().cloned().unwrap_or_default(),

@@ -5,6 +5,7 @@
 
 use primacy_client::{global_config, members};
 use primacy_config::{GlobalConfig, Map, TimingLimits};
+use primacy_model::link::{OTHERS_KEY, OWN_KEY, SLOT_PREFIX, Site, slot};
 use primacy_model::{ConnUrl, slot_name};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -21,9 +22,6 @@ use crate::host::LocalMember;
 use crate::procedures::steps::Progress;
 use crate::sql::connection::Connection;
 use crate::sql::libpq::Login;
-
-/// The beginning of the names of slots for other sites, also in `switchover-site`.
-const SLOT_PREFIX: &str = "site_";
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct SecondSite {
@@ -48,14 +46,11 @@ struct Source {
 pub(super) fn is_linked(settings: &Map) -> bool {
     let global = GlobalConfig::from_dynamic(settings, TimingLimits::EMBEDDED).0;
     global.standby_cluster.is_some()
+        || !global.links.others.is_empty()
         || global
             .permanent_slots
             .keys()
             .any(|it| it.starts_with(SLOT_PREFIX))
-}
-
-fn slot(scope: &str) -> String {
-    slot_name(&format!("{SLOT_PREFIX}{scope}"))
 }
 
 /// Writes the invitation, and creates the slot from which the site will stream.
@@ -132,9 +127,22 @@ pub(super) async fn invite(
         );
     }
     let slot = slot(&site.cluster.scope);
-    member
-        .patch_config(json!({"slots": {&slot: {"type": "physical"}}}))
-        .await?;
+    let first = Site {
+        name: own.cluster.scope.clone(),
+        hosts: hosts.clone(),
+        ..global_config(&cluster).links.own
+    };
+    let mut second = Site {
+        name: site.cluster.scope.clone(),
+        hosts: vec![site.address.clone()],
+        term: first.term.saturating_add(1),
+        ..Site::default()
+    };
+    settings.insert(OWN_KEY.into(), json!(second));
+    settings.insert(OTHERS_KEY.into(), json!({slot_name(&first.name): first}));
+    second.has_slot = true;
+    let patch = json!({"slots": {&slot: {"type": "physical"}}, OWN_KEY: first, OTHERS_KEY: {slot_name(&second.name): second}});
+    member.patch_config(patch).await?;
     Progress::of(context).step(format!(
         "The slot {slot} keeps WAL for that site from now on. Without the site, remove it: `primacy edit-config -s slots.{slot}=null`."
     ));
@@ -197,6 +205,14 @@ pub(super) async fn join(context: &mut Context, site: SecondSite) -> Result<(), 
             files::cluster_settings(source.settings.clone(), &record, &[], layout.account.name());
         let section = json!({"host": source.hosts.join(","), "port": site.cluster.port, "primary_slot_name": slot(scope)});
         settings.insert("standby_cluster".into(), section);
+        for key in [OWN_KEY, OTHERS_KEY] {
+            settings.extend(
+                source
+                    .settings
+                    .get(key)
+                    .map(|it| (key.to_owned(), it.clone())),
+            );
+        }
         layout.write_config(&mut record, Some(json!({"dcs": settings})))?;
     }
     if first_member::start(context, &layout, &record)

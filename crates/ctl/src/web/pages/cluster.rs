@@ -34,6 +34,9 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
                     h2 { "Largest lag" }
                     @if let Some(listed) = listed { (lag_chart(&listed.lag)) }
                 }
+                @if let Some(sites) = picture.verdict.as_ref().map(|it| &it.linked_sites).filter(|it| !it.is_empty()) {
+                    section.card { h2 { "Disaster recovery" } @for site in sites { p { (site.to_string()) } } }
+                }
                 @if let Some(lines) = picture.verdict.as_ref().map(|it| it.backups.lines()).filter(|it| !it.is_empty()) {
                     section.card { h2 { "Backups" } @for line in &lines { p { (prose(line)) } } }
                 }

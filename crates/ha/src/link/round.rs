@@ -1,0 +1,212 @@
+//! Judges the responses of the other sites.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use primacy_config::GlobalConfig;
+use primacy_model::link::{self, Answer, Site, SiteReport, SiteRole};
+use primacy_model::{Cluster, Problem, ProblemKind, ReplicationState, WalStatus, slot_name};
+
+use super::lag::LagMeter;
+use crate::time::Moment;
+
+#[derive(Clone, Debug)]
+pub enum Reply {
+    Answer(Answer),
+    /// PostgreSQL runs, and accepts no connections yet.
+    Starting,
+    Failed(String),
+}
+
+/// One request to each server of the other sites. The local server has had the same role throughout.
+pub struct Round<'a> {
+    pub scope: &'a str,
+    pub global: &'a GlobalConfig,
+    pub cluster: &'a Cluster,
+    pub wal: Option<&'a WalStatus>,
+    pub observed_at: Moment,
+    pub asked_at: Moment,
+    pub wall: Timestamp,
+    /// The clients that use the slots for sites, by slot.
+    pub consumers: BTreeMap<String, String>,
+    /// By host.
+    pub replies: BTreeMap<String, Reply>,
+}
+
+/// What a member remembers between rounds, by site.
+#[derive(Debug, Default)]
+pub struct Contacts(BTreeMap<String, (Option<Timestamp>, LagMeter)>);
+
+impl Round<'_> {
+    /// Returns the hosts to ask. The two ends of the replication reveal a site that has no record yet, or only new addresses.
+    pub fn hosts(&self) -> BTreeSet<String> {
+        let recorded = self.global.links.others.values().flat_map(|it| &it.hosts);
+        let hosts = recorded.chain(self.consumers.values()).map(String::as_str);
+        hosts
+            .chain(self.global.upstream_hosts())
+            .map(String::from)
+            .collect()
+    }
+
+    pub(super) fn answers(&self) -> impl Iterator<Item = (&String, &Answer)> {
+        self.replies.iter().filter_map(|(host, reply)| match reply {
+            Reply::Answer(answer) => Some((host, answer)),
+            Reply::Starting | Reply::Failed(_) => None,
+        })
+    }
+
+    fn answers_of(&self, name: &str) -> impl Iterator<Item = &Answer> {
+        let all = self.answers().map(|it| it.1);
+        all.filter(move |it| it.announcement.site.name == name)
+    }
+
+    /// Returns the answer of the site's primary, or else the one with the newest record.
+    pub(super) fn best_answer(&self, name: &str) -> Option<&Answer> {
+        self.answers_of(name).max_by_key(|it| {
+            let (site, is_standby) = (&it.announcement.site, it.announcement.is_standby);
+            (
+                it.is_writable,
+                site.term,
+                site.revision,
+                is_standby,
+                it.position,
+            )
+        })
+    }
+
+    pub(super) fn streams(&self) -> bool {
+        self.wal.and_then(WalStatus::replication_state) == Some(ReplicationState::Streaming)
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        self.wal.is_some_and(WalStatus::is_primary)
+    }
+
+    pub fn reports(&self, contacts: &mut Contacts) -> Vec<SiteReport> {
+        let sites = self.global.links.others.values();
+        sites.map(|it| self.report(it, contacts)).collect()
+    }
+
+    fn report(&self, site: &Site, contacts: &mut Contacts) -> SiteReport {
+        let (last_contact, meter) = contacts.0.entry(site.name.clone()).or_default();
+        let Some(answer) = self.best_answer(&site.name) else {
+            return SiteReport {
+                name: site.name.clone(),
+                last_contact: *last_contact,
+                problem: Some(self.silence(site)),
+                ..SiteReport::default()
+            };
+        };
+        *last_contact = Some(self.wall);
+        let role = match (answer.is_writable, answer.announcement.is_standby) {
+            (true, _) => SiteRole::Primary,
+            (false, true) => SiteRole::Standby,
+            (false, false) => SiteRole::ReadOnly,
+        };
+        let theirs = (self.asked_at, answer.position.1);
+        let own = self.wal.map(|it| {
+            (
+                self.observed_at,
+                if it.is_primary() {
+                    it.flush_lsn
+                } else {
+                    it.position()
+                },
+            )
+        });
+        let is_consumer = self.consumers.contains_key(&link::slot(&site.name));
+        let lag = own.and_then(|own| match role {
+            SiteRole::Standby if self.is_primary() => {
+                meter.measure(own, theirs).filter(|_| is_consumer)
+            }
+            SiteRole::Primary if !self.is_primary() => {
+                meter.measure(theirs, own).filter(|_| self.streams())
+            }
+            _ => None,
+        });
+        let problem = self.conflict(site, role, answer);
+        SiteReport {
+            name: site.name.clone(),
+            role,
+            term: answer.announcement.site.term,
+            lag_seconds: lag.map(|it| it.as_secs()),
+            last_contact: *last_contact,
+            has_forked: answer.lacks_local_timeline && self.global.standby_cluster.is_none(),
+            problem: problem.map(|(kind, text)| Problem::new(kind, &site.name, text)),
+        }
+    }
+
+    fn silence(&self, site: &Site) -> Problem {
+        let (name, scope) = (&site.name, self.scope);
+        let reason = match site.hosts.first().and_then(|it| self.replies.get(it)) {
+            Some(Reply::Failed(error)) => error,
+            Some(Reply::Starting) => "PostgreSQL is starting or stopping",
+            Some(Reply::Answer(_)) | None => "its address belongs to another site",
+        };
+        let remedy = match self.global.upstream_site() == Some(site) {
+            true => format!("If {name} is lost, run `primacy promote-cluster {scope}`"),
+            false => format!(
+                "If {name} is gone permanently, run `primacy edit-config {scope} -s {}.{}=null -s slots.{}=null`",
+                link::OTHERS_KEY,
+                slot_name(name),
+                link::slot(name)
+            ),
+        };
+        let text = format!("the site {name} does not respond ({reason}). {remedy}");
+        Problem::new(ProblemKind::SiteDisconnected, name, text)
+    }
+
+    /// Returns what is wrong with the roles of the two sites. Both advise the same command.
+    fn conflict(
+        &self,
+        site: &Site,
+        role: SiteRole,
+        answer: &Answer,
+    ) -> Option<(ProblemKind, String)> {
+        let (name, scope) = (site.name.as_str(), self.scope);
+        let own = (self.global.links.own.term, scope);
+        let theirs = (answer.announcement.site.term, name);
+        if self.is_primary() {
+            let (earlier, later) = (own.min(theirs).1, own.max(theirs).1);
+            let remedy = format!("run `primacy demote-cluster {earlier}` in {earlier}");
+            return match role {
+                SiteRole::Primary => Some((
+                    ProblemKind::BothSitesWritable,
+                    format!(
+                        "both {earlier} and {later} accept writes, and {later} was promoted last. To keep the data of {later}, and save \
+                         the other commits as files, {remedy}"
+                    ),
+                )),
+                SiteRole::ReadOnly => Some((
+                    ProblemKind::SiteDisconnected,
+                    format!(
+                        "the site {name} is read-only, and is no standby cluster. To keep the data of {later}, {remedy}"
+                    ),
+                )),
+                SiteRole::Standby | SiteRole::Unknown => None,
+            };
+        }
+        if role == SiteRole::Primary || self.global.upstream_site() != Some(site) {
+            return None;
+        }
+        let text = if answer.announcement.upstream.as_deref() == Some(scope) {
+            let members = self.cluster.members.iter();
+            let own_end = members
+                .filter_map(|it| it.data.timeline.zip(it.data.xlog_location))
+                .max();
+            let their_end = self.answers_of(name).map(|it| it.position).max();
+            let (_, (_, best)) = (own_end, own).max((their_end, theirs));
+            format!(
+                "{scope} and {name} follow each other, and {best} has the most WAL. Unless a switch of sites is in progress, run \
+                 `primacy promote-cluster {best}` in {best}"
+            )
+        } else if self.streams() {
+            return None;
+        } else {
+            format!(
+                "{scope} follows {name}, where no responding server accepts writes. For the reason, run `primacy check {name}` in {name}"
+            )
+        };
+        Some((ProblemKind::NoSiteWritable, text))
+    }
+}
