@@ -18,7 +18,7 @@ use primacy_net::Method;
 use tempfile::TempDir;
 use tokio::time::{Instant, timeout};
 
-use self::plan::{Marker, Stage};
+use self::plan::{Marker, Remedy, Stage};
 use super::{CHECK_TIMEOUT, Site, Snapshot, WRITE_ATTEMPTS, report, require, upstreams, wait_for};
 use crate::Failure;
 use crate::console::ErrorStream;
@@ -78,12 +78,19 @@ async fn complete(switch: &mut Switch<'_>, stage: Stage) -> Result<String, Failu
         let state = switch.undo().await.unwrap_or_else(|state| state);
         refuse!("{reason}\nState: {state}");
     }
-    switch.finish().await.map_err(|reason| {
-        Failure::refused(format!(
-            "{reason}\n{} is configured as the primary site. Run the same command again to finish",
-            target.name
-        ))
-    })
+    match switch.finish().await {
+        Ok(summary) => Ok(summary),
+        Err(reason) => {
+            let remedy = switch.remedy().await;
+            let remedy = remedy
+                .as_deref()
+                .unwrap_or("Run the same command again to finish");
+            refuse!(
+                "{reason}\n{} is configured as the primary site. {remedy}",
+                target.name
+            )
+        }
+    }
 }
 
 /// Also returns the directory of temporary keys, which the target needs.
@@ -350,6 +357,17 @@ impl Switch<'_> {
             );
             let is_marked = self.source.replace_config(&config, version).await;
             if is_marked.map_err(|error| chain(&error))? {
+                if let Some(sync) = plan::first_sync(&target) {
+                    let store = self.target.remote.cluster(&self.target.target);
+                    // If the write fails, the promotion proceeds as that of any standby cluster.
+                    let _ = store
+                        .write_sync(
+                            &sync,
+                            target.cluster.sync.version,
+                            Instant::now() + LAST_READ_TIMEOUT,
+                        )
+                        .await;
+                }
                 let (mut config, version) = plan::promoted(&target)?;
                 // Another run that gave up may have removed the slot.
                 self.slot
@@ -374,15 +392,10 @@ impl Switch<'_> {
     async fn undo(&mut self) -> Result<String, String> {
         let (from, to) = (&self.source.name, &self.target.name);
         let mut state = format!("{from} is the primary site");
-        let is_revoked = self.revoke_demotion().await.map_err(|reason| {
-                if let (Some(slot), None) = (&self.slot, self.demoted_at) {
-                    return format!("This run has not demoted {from}. Run it again, or remove {slot} from slots in {to}");
-                }
-                format!(
-                    "{from} was not promoted again: {reason}. Both sites may be read-only. Run the same command again to promote \
-                     {to}, or exchange the two files to promote {from}"
-                )
-            })?;
+        let is_revoked = match self.revoke_demotion().await {
+            Ok(is_revoked) => is_revoked,
+            Err(reason) => return Err(self.unrevoked_state(&reason).await),
+        };
         if is_revoked {
             let (source, progress) = (self.source, self.progress.clone());
             let promoted = wait_for(&progress, ROLE_TIMEOUT, async || {
@@ -391,7 +404,14 @@ impl Switch<'_> {
             state = match self.unless_interrupted(promoted).await {
                 Ok(()) => format!("{from} accepts writes again, and no commit was lost"),
                 Err(reason) => {
-                    format!("{from} is the primary site again, and accepts no writes yet: {reason}")
+                    let remedy = self
+                        .remedy()
+                        .await
+                        .map(|it| format!(". {it}"))
+                        .unwrap_or_default();
+                    format!(
+                        "{from} is the primary site again, and accepts no writes yet: {reason}{remedy}"
+                    )
                 }
             };
         }
@@ -402,6 +422,64 @@ impl Switch<'_> {
             })?;
         }
         Ok(state)
+    }
+
+    async fn unrevoked_state(&self, reason: &str) -> String {
+        let (from, to) = (&self.source.name, &self.target.name);
+        if let (Some(slot), None) = (&self.slot, self.demoted_at) {
+            return format!(
+                "This run has not demoted {from}. Run it again, or remove {slot} from slots in {to}"
+            );
+        }
+        let remedy = self.remedy().await.unwrap_or_else(|| {
+            format!("Run the same command again to promote {to}, or exchange the two files to promote {from}")
+        });
+        format!("{from} was not promoted again: {reason}. Both sites may be read-only. {remedy}")
+    }
+
+    /// Returns the sentence with the one command that ends the outage, unless another run of this one is better.
+    async fn remedy(&self) -> Option<String> {
+        let sites = [self.source, self.target];
+        let read = async |site| {
+            timeout(CHECK_TIMEOUT, Snapshot::read(site))
+                .await
+                .ok()?
+                .ok()
+        };
+        let (source, target) = tokio::join!(read(self.source), read(self.target));
+        // Another run also removes the slot that is left. Only in linked sites is that slot harmless.
+        if let (Some(a), Some(b)) = (&source, &target)
+            && a.global.links.others.is_empty()
+            && plan::require_all_wal(a, b)
+                .or_else(|_| plan::require_all_wal(b, a))
+                .is_ok()
+        {
+            return None;
+        }
+        let run = |index: usize, command: &str, options: &str| {
+            let Site { name, target, .. } = sites[index];
+            format!(
+                "run `primacy {command} {}{options}` in {name}",
+                target.scope
+            )
+        };
+        Some(match plan::remedy([source.as_ref(), target.as_ref()])? {
+            Remedy::Promote(index) => format!(
+                "Of the members that respond, one in {} has the most WAL. To accept writes again, {}. As in a failover, commits that only \
+                 a replaced primary has are lost",
+                sites[index].name,
+                run(index, "promote-cluster", "")
+            ),
+            Remedy::PromoteIfAlone(index) => format!(
+                "If {} is lost, and accepts no writes, {}",
+                sites[1 - index].name,
+                run(index, "promote-cluster", "")
+            ),
+            Remedy::Failover(index, name) => format!(
+                "If its leader is lost, {}. Commits that only that leader has are lost",
+                run(index, "failover", &format!(" --candidate {name}"))
+            ),
+        })
     }
 
     /// Removes the source's `standby_cluster`. Returns false if it has none.

@@ -7,8 +7,12 @@
 //! So while a site has the marker of its own demotion, no command has promoted the other site, or can do so with an earlier read.
 
 use itertools::Itertools;
+use primacy_config::scalar::python_str;
 use primacy_config::{Map, SynchronousMode};
-use primacy_model::{Lsn, Member, MemberName, SlotKind, Version, readable_size, slot_name, truthy};
+use primacy_model::{
+    Lsn, Member, MemberName, NO_ARCHIVE, SlotKind, SyncState, Version, link, readable_size,
+    slot_name, truthy,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -167,6 +171,7 @@ pub(super) fn warnings(source: &Snapshot, target: &Snapshot) -> Vec<String> {
     if archives(&ours) != archives(&theirs) {
         warnings.push(format!("{to} has another archive_mode than {from}"));
     }
+    warnings.extend(server_differences(from, &ours, to, &theirs));
     let slots = source.global.permanent_slots.iter();
     let mut logical = slots
         .filter(|(_, it)| it.kind != SlotKind::Physical)
@@ -194,6 +199,70 @@ pub(super) fn warnings(source: &Snapshot, target: &Snapshot) -> Vec<String> {
     warnings
 }
 
+/// Describes what clients would notice in the section `postgresql`. Values and rules may contain secrets, so it prints none.
+fn server_differences(from: &str, ours: &Map, to: &str, theirs: &Map) -> Vec<String> {
+    let [ours, theirs] = [ours, theirs].map(|it| it.get("postgresql").unwrap_or(&Value::Null));
+    let parameter = |section: &Value, name: &str| section["parameters"].get(name).map(python_str);
+    let mut warnings = Vec::new();
+    let archives =
+        |section| parameter(section, "archive_command").is_some_and(|it| it != NO_ARCHIVE);
+    if archives(ours) && !archives(theirs) {
+        warnings.push(format!(
+            "{from} archives its WAL, and {to} does not. Enable backups in {to} after the switch"
+        ));
+    }
+    let names = [ours, theirs]
+        .into_iter()
+        .filter_map(|it| it["parameters"].as_object())
+        .flat_map(Map::keys);
+    let names = names.filter(|it| !["archive_mode", "archive_command"].contains(&it.as_str()));
+    let names = names
+        .filter(|it| parameter(ours, it) != parameter(theirs, it))
+        .sorted()
+        .dedup()
+        .join(", ");
+    if !names.is_empty() {
+        warnings.push(format!(
+            "these parameters differ between {from} and {to}: {names}"
+        ));
+    }
+    for key in ["pg_hba", "pg_ident"] {
+        let [ours, theirs] =
+            [ours, theirs].map(|it| it[key].as_array().map_or(&[][..], Vec::as_slice));
+        let missing = ours
+            .iter()
+            .positions(|it| !theirs.contains(it))
+            .map(|it| it + 1)
+            .join(", ");
+        if !missing.is_empty() {
+            warnings.push(format!(
+                "{to} lacks these lines of postgresql.{key} in {from}: {missing}"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns the standbys that together have each commit which the demoted primary has acknowledged. No member of a standby cluster changes
+/// `/sync`, and a primary keeps its `synchronous_standby_names` until it has stopped.
+fn synchronous_standbys(site: &Snapshot) -> &[MemberName] {
+    let sync = &site.cluster.sync;
+    match former_primary(site).is_some_and(|it| sync.has_leader(&it)) {
+        true => &sync.standbys,
+        false => &[],
+    }
+}
+
+/// Returns whether this is a demoted primary whose WAL is not needed. It has lost the lock, so no member could stream that WAL.
+fn is_replaced(site: &Snapshot, name: &MemberName) -> bool {
+    let standbys = synchronous_standbys(site);
+    former_primary(site).as_ref() == Some(name)
+        && !site.cluster.is_led_by(name)
+        && !site.status(name).is_ok_and(|it| it.is_primary)
+        && !standbys.is_empty()
+        && standbys.iter().all(|it| site.status(it).is_ok())
+}
+
 /// Returns the end of the source's WAL, if that can no longer grow, and if the target has it even after a failover.
 pub(super) fn require_all_wal(source: &Snapshot, target: &Snapshot) -> Result<Lsn, String> {
     for site in [source, target] {
@@ -212,6 +281,7 @@ pub(super) fn require_all_wal(source: &Snapshot, target: &Snapshot) -> Result<Ls
             .into_iter()
             .filter_map(|it| Some((it, former_primary(it)?))),
     );
+    holders.retain(|(site, name)| !is_replaced(site, name));
     let mut end = (None, Lsn::ZERO);
     for (site, name) in holders {
         let status = site.status(&name)?;
@@ -254,11 +324,83 @@ pub(super) fn require_revocable(
             && target.is_none_or(is_standby),
         "the other site may have been promoted"
     );
+    // With synchronous standbys, an ordinary failover follows.
     require!(
-        source.cluster.leader_name() == former_primary(source).as_ref(),
+        source.cluster.leader_name() == former_primary(source).as_ref()
+            || !synchronous_standbys(source).is_empty(),
         "its former primary no longer leads"
     );
     Ok(())
+}
+
+/// Returns the first `/sync` of a target that has all WAL. Without it, no member could replace a leader that is lost just after its
+/// promotion. The promotion changes such a key too, so the compare-and-set fails once there can be new commits.
+pub(super) fn first_sync(target: &Snapshot) -> Option<SyncState> {
+    let limits = primacy_config::TimingLimits::EMBEDDED;
+    let future = primacy_config::GlobalConfig::from_dynamic(&promoted(target).ok()?.0, limits).0;
+    let leader = target.cluster.leader_member()?;
+    let standbys = possible_leaders(target).filter(|it| {
+        let (own, theirs) = (leader.data.site.as_deref(), it.data.site.as_deref());
+        it.name != leader.name
+            && !it.data.tags.nosync()
+            && it.replicates_from().is_none()
+            && future.synchronous_cross_site.prefers(own, theirs)
+    });
+    let standbys = standbys
+        .map(|it| it.name.clone())
+        .sorted()
+        .take(future.synchronous_node_count as usize)
+        .collect_vec();
+    let is_needed = future.synchronous_mode == SynchronousMode::On
+        && !target.cluster.sync.is_active()
+        && !standbys.is_empty();
+    is_needed.then(|| SyncState {
+        leader: Some(leader.name.clone()),
+        standbys,
+        ..SyncState::default()
+    })
+}
+
+/// The command that gives one site a primary after an interrupted switch. Each index is 0 for the source, and 1 for the target.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Remedy {
+    /// Both are standby clusters, and this one has the most WAL.
+    Promote(usize),
+    /// This is a standby cluster, and the other site's store or all its servers do not respond.
+    PromoteIfAlone(usize),
+    /// This is the primary site, and no member leads it.
+    Failover(usize, MemberName),
+}
+
+/// `sites` are the source and the target, if their stores respond.
+pub(super) fn remedy(sites: [Option<&Snapshot>; 2]) -> Option<Remedy> {
+    let best = |site: &Snapshot| {
+        let running =
+            possible_leaders(site).filter_map(|it| Some((site.status(&it.name).ok()?, it)));
+        running
+            .map(|(status, it)| ((status.timeline, status.position), it.name.clone()))
+            .max()
+    };
+    let known = Vec::from_iter((0..2).filter_map(|index| Some((index, sites[index]?))));
+    if let Some(&(index, primary)) = known.iter().find(|it| !is_standby(it.1)) {
+        return match best(primary) {
+            Some((_, name)) => primary
+                .cluster
+                .is_unlocked()
+                .then_some(Remedy::Failover(index, name)),
+            None => sites[1 - index]
+                .filter(|it| is_standby(it))
+                .map(|_| Remedy::PromoteIfAlone(1 - index)),
+        };
+    }
+    let &(index, _) = known
+        .iter()
+        .max_by_key(|it| best(it.1).map(|(end, _)| end))?;
+    Some(if known.len() == 2 {
+        Remedy::Promote(index)
+    } else {
+        Remedy::PromoteIfAlone(index)
+    })
 }
 
 /// Returns why the target accepts no writes yet.
@@ -307,17 +449,16 @@ pub(super) fn addresses(site: &Snapshot) -> Result<Vec<(String, u16)>, String> {
 /// Returns the slot on the target for the source. If the target's own slot is named after its cluster, as `invite` does, so is this one.
 /// Otherwise it has the name of a member, because sites may have the same scope.
 pub(super) fn slot_for(source: &Snapshot, target: &Snapshot) -> Option<String> {
-    let slot = |name: &str| slot_name(&format!("site_{name}"));
     let present = target
         .global
         .standby_cluster
         .as_ref()
         .and_then(|it| it.primary_slot_name.as_ref());
-    let name = match present == Some(&slot(&target.name)) {
+    let name = match present == Some(&link::slot(&target.name)) {
         true => source.name.as_str(),
         false => source.statuses.keys().next()?,
     };
-    (source.global.use_slots && target.global.use_slots).then(|| slot(name))
+    (source.global.use_slots && target.global.use_slots).then(|| link::slot(name))
 }
 
 fn stored(site: &Snapshot) -> Result<(Map, Version), String> {
@@ -378,6 +519,10 @@ pub(super) fn promoted(site: &Snapshot) -> Result<(Map, Version), String> {
     let (mut config, version) = stored(site)?;
     config.shift_remove(SECTION);
     config.shift_remove(MARKER);
+    if let Some(Value::Object(own)) = config.get_mut(link::OWN_KEY) {
+        let term = site.global.links.term_of_promotion(jiff::Timestamp::now());
+        own.insert("term".into(), term.into());
+    }
     Ok((config, version))
 }
 

@@ -2,7 +2,7 @@ use primacy_config::Map;
 use primacy_model::{Initialize, Lsn, Timeline, Version};
 use serde_json::{Value, json};
 
-use super::plan::{self, Stage};
+use super::plan::{self, Remedy, Stage};
 use crate::procedures::planned::snapshot::Snapshot;
 use crate::procedures::planned::snapshot::tests::{POSITION, assert_obstacle};
 
@@ -168,6 +168,49 @@ fn a_demotion_is_revoked_only_if_no_promotion_can_have_followed() {
 }
 
 #[test]
+fn only_synchronous_standbys_replace_a_lost_primary() {
+    for (standbys, expected) in [
+        (&["e2"][..], ""),
+        (&["e2", "e3"], "lacks 160"),
+        (&[], "lacks 160"),
+    ] {
+        let mut source = demoted();
+        source.cluster.leader.as_mut().unwrap().name = "e2".into();
+        source.edit("e2").is_standby_leader = true;
+        source.edit("e1").position = Lsn(POSITION.0 + 160);
+        source.cluster.sync.leader = Some("e1".into());
+        source.cluster.sync.standbys = standbys.iter().map(|it| (*it).into()).collect();
+        assert_obstacle(plan::require_all_wal(&source, &standby()), expected);
+        let revocable = plan::require_revocable(&source, None, &["own".into()]);
+        assert_eq!(revocable.is_ok(), !standbys.is_empty());
+    }
+}
+
+#[test]
+fn each_outage_has_one_remedy() {
+    let mut ahead = demoted();
+    ahead.edit("e2").position = Lsn(POSITION.0 + 8);
+    let mut leaderless = west(json!({}));
+    leaderless.cluster.leader = None;
+    leaderless.remove("w1");
+    for (source, target, expected) in [
+        (Some(demoted()), Some(standby()), Some(Remedy::Promote(1))),
+        (Some(ahead), Some(standby()), Some(Remedy::Promote(0))),
+        (Some(demoted()), None, Some(Remedy::PromoteIfAlone(0))),
+        (None, Some(standby()), Some(Remedy::PromoteIfAlone(1))),
+        (
+            Some(demoted()),
+            Some(leaderless),
+            Some(Remedy::Failover(1, "w2".into())),
+        ),
+        (Some(demoted()), Some(west(json!({}))), None),
+        (Some(primary()), None, None),
+    ] {
+        assert_eq!(plan::remedy([source.as_ref(), target.as_ref()]), expected);
+    }
+}
+
+#[test]
 fn configurations_leave_nothing_behind() {
     let section =
         json!({"host": "w1.example,w2.example", "port": 5432, "primary_slot_name": "site_e1"});
@@ -193,7 +236,8 @@ fn differences_cause_warnings() {
     let source = east(json!({
         "synchronous_mode": true,
         "slots": {"cdc": {"database": "app", "plugin": "pgoutput"}},
-        "postgresql": {"use_slots": false, "parameters": {"archive_mode": "on"}},
+        "postgresql": {"use_slots": false, "pg_hba": ["secret"],
+            "parameters": {"archive_mode": "on", "archive_command": "secret", "work_mem": "8MB"}},
     }));
     let target = west(json!({"standby_cluster": {"host": "e1", "restore_command": "secret"}}));
     let text = plan::warnings(&source, &target).join("\n");
@@ -201,6 +245,9 @@ fn differences_cause_warnings() {
         "synchronous_mode",
         "archive_mode",
         "cdc",
+        "work_mem",
+        "pg_hba in east: 1",
+        "archives its WAL",
         "use_slots",
         "restore_command",
     ] {
