@@ -1,15 +1,18 @@
 use std::time::Duration;
 
+use jiff::Timestamp;
 use primacy_client::members::leader;
 use primacy_client::{Remote, Target, global_config};
-use primacy_model::{Cluster, MemberName, Role, State};
+use primacy_model::{Cluster, MemberName, ProblemKind, Role, State, link};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::clusters::Clusters;
+use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
+use crate::procedures::planned::returning::Return;
 use crate::procedures::planned::upstreams::promotion_risk;
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
@@ -19,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for the role change, which may need a large shutdown checkpoint or the end of recovery.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+const NO_UPSTREAM: &str = "At least --host, --port or --restore-command should be specified";
 
 /// The role change of the whole cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +60,25 @@ impl Kind {
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     let section = match kind {
-        Kind::Demote => Value::Object(remote_primary(context)?),
-        Kind::Promote => Value::Null,
+        Kind::Demote => remote_primary(context)?,
+        Kind::Promote => Map::new(),
     };
+    let lacks_upstream = kind == Kind::Demote
+        && ["host", "port", "restore_command"]
+            .iter()
+            .all(|key| !section.contains_key(*key));
+    if lacks_upstream && context.program != Program::Primacy {
+        refuse!("{NO_UPSTREAM}");
+    }
     let target = context.target()?;
     let remote = context.connect()?;
     let clusters = Clusters::read(context, &remote, &target).await?;
     let cluster = clusters.main();
+    let links = global_config(cluster).links;
+    let is_linked = !links.others.is_empty();
+    if lacks_upstream && !is_linked {
+        refuse!("{NO_UPSTREAM}");
+    }
     let (verb, noun) = (kind.verb(), kind.noun());
     let Some(leader) = leader(cluster) else {
         refuse!("Cluster has no leader, {noun} is not possible");
@@ -79,11 +96,43 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         context.warn(risk);
     }
     let scope = &target.scope;
+    let progress = ErrorStream::of(&context.console);
+    let mut returning = None;
+    if is_linked && (lacks_upstream || section.contains_key("host")) {
+        match Return::plan(&progress, &remote, scope, cluster, &leader, section.clone()).await {
+            Ok(plan) => {
+                context.print(plan.notes.join("\n"))?;
+                returning = Some(plan);
+            }
+            Err(reason) if lacks_upstream => refuse!("{reason}. Nothing was changed"),
+            // In a switch by hand, the other site is promoted afterwards.
+            Err(_) => {}
+        }
+    }
+    if kind == Kind::Promote
+        && leader
+            .data
+            .problems
+            .iter()
+            .any(|it| it.is(ProblemKind::SiteSuperseded))
+    {
+        context.warn(
+            "another site has been promoted: after this promotion, both sites will accept writes",
+        );
+    }
     let question = format!("Are you sure you want to {verb} {scope} cluster?");
     let refusal = format!("Aborted cluster {noun}");
     context.confirm(&question, &refusal).await?;
 
-    let patch = json!({"standby_cluster": section});
+    let patch = match (kind, &returning) {
+        (Kind::Demote, Some(plan)) => plan.patch.clone(),
+        (Kind::Demote, None) => json!({"standby_cluster": section}),
+        (Kind::Promote, _) if is_linked => {
+            let term = links.term_of_promotion(Timestamp::now());
+            json!({"standby_cluster": null, "site_switchover": null, link::OWN_KEY: {"name": scope, "term": term}})
+        }
+        (Kind::Promote, _) => json!({"standby_cluster": null}),
+    };
     let failed =
         |text: String| Failure::refused(format!("Failed to {verb} {scope} cluster: {text}"));
     let answer = remote
@@ -96,6 +145,11 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             "Failed to {verb} {scope} cluster: /config PATCH status code={}, ({})",
             answer.status, answer.body
         )));
+    }
+    if let Some(plan) = returning {
+        plan.wait(&progress, &remote, &target)
+            .await
+            .map_err(Failure::refused)?;
     }
     wait_for(context, &remote, &target, kind, &leader.name).await
 }
@@ -125,12 +179,6 @@ fn remote_primary(context: &Context) -> Result<Map<String, Value>, Failure> {
             _ => json!(text),
         };
         section.insert(key.to_owned(), value);
-    }
-    if ["host", "port", "restore_command"]
-        .iter()
-        .all(|key| !section.contains_key(*key))
-    {
-        refuse!("At least --host, --port or --restore-command should be specified");
     }
     Ok(section)
 }

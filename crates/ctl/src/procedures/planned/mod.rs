@@ -3,6 +3,7 @@
 //! Each command reads a [`Snapshot`] before every step, and a pure `plan` module decides from it. So a command that was interrupted
 //! continues when it is run again.
 
+pub(crate) mod returning;
 pub(crate) mod rolling;
 pub(crate) mod sites;
 mod snapshot;
