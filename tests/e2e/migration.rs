@@ -155,6 +155,16 @@ async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
     printed(&format!("restart the agent of {name}")).await?;
     for member in [leader].into_iter().chain(cluster.others(leader)) {
         cluster.agents[member].sigterm(within).await?;
+        if member == leader {
+            // The old store would elect a second primary. An embedded one may need an election before it responds.
+            wait_until("a refused resume", within, async || {
+                let output = client::output(control(cluster, store, &["resume"]), within).await?;
+                let error = String::from_utf8_lossy(&output.stderr);
+                ensure!(error.contains("--abandon store-migration"), "{output:?}");
+                Ok(())
+            })
+            .await?;
+        }
         if let Some(witness) = witnesses.get_mut(member) {
             witness.sigterm(within).await?;
         }
