@@ -25,7 +25,7 @@ pub(super) struct Commands {
 
 impl Commands {
     /// Returns whether the command may fail only because the archive already has a file. pgBackRest never does.
-    fn may_refuse_duplicates(&self) -> bool {
+    pub(super) fn may_refuse_duplicates(&self) -> bool {
         !Repository::new("", &self.archive).is_archive
     }
 

@@ -90,7 +90,8 @@ impl Server {
                 // Each trial costs two WAL files.
                 Verdict::Queue if is_same && refuses_duplicates => {}
                 Verdict::Queue => {
-                    let batch = if goes_back || is_same {
+                    // Another command might overwrite the next file, so that is compared first.
+                    let batch = if goes_back || is_same && self.may_refuse_duplicates().await {
                         &files[index..=index]
                     } else {
                         &files[next..]
@@ -167,6 +168,10 @@ impl Server {
         .await
     }
 
+    async fn may_refuse_duplicates(&self) -> bool {
+        self.archive_commands(soon()).await.may_refuse_duplicates()
+    }
+
     async fn look_up_inherited(&self, file: &str) -> Archived {
         let commands = self.archive_commands(soon()).await;
         let (wal, scratch) = (
@@ -211,6 +216,8 @@ impl Server {
                 && let Some(index) = files.iter().position(|it| *it == attempts.failed_file)
                 // The archiver tries a file three times, even if it was settled after the first.
                 && self.first_pending(files, index).await? == index
+                // If only a second repository fails, no other file would pass either, and that repository should get them in order.
+                && (self.may_refuse_duplicates().await || self.look_up_inherited(&files[index]).await != Archived::Same)
             {
                 self.park_all(files).await?;
                 let attempts = Some(attempts);
