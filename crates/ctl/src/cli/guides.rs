@@ -114,6 +114,8 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
             Guide::of("backup list", &[""]),
             Guide::of("backup run", &["--full"])
                 .danger("`backup run` also deletes the backups that are past their retention."),
+            Guide::of("backup verify", &[""])
+                .danger("`backup verify` reads the whole repository, and needs room for a copy of the data."),
             Guide::of("restore", &["--to '10 minutes ago' --beside -- psql shop", "--to '2026-01-31 14:30+01' --replace"])
                 .danger("--replace stops the cluster, and discards all commits after the target on every member."),
             Guide::of("switchover-site", &["--to west.yml --dry-run"])
