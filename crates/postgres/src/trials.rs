@@ -13,6 +13,9 @@ use crate::{CommandError, Conninfo, Error, LoginRole, MIN_MAJOR, OperationLimit,
 /// Levels of the data directory that are searched. People leave files there, whereas the millions below are PostgreSQL's own.
 const SEARCH_DEPTH: usize = 2;
 
+/// Maximum time to test the files of tables. A check must stay quick, so a very large catalog is tested in part.
+const TABLES_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
+
 /// Selects each directory in which a start creates a file. PostgreSQL creates the last level of `log_directory` itself.
 const DIRECTORIES: &str = "SELECT 'unix_socket_directories', btrim(d, ' \"') \
     FROM unnest(string_to_array(current_setting('unix_socket_directories'), ',')) d WHERE d !~ '^ *\"?@' \
@@ -161,6 +164,12 @@ impl Server {
                     it.display()
                 )
             }));
+            found.extend(unusable_table(data_dir).map(|it| {
+                format!(
+                    "cannot open {} for writing, so queries and replay of that table would fail",
+                    it.display()
+                )
+            }));
             // The trial start has a directory of its own.
             if data_dir.metadata().is_ok_and(|it| it.mode() & 0o027 != 0) {
                 found.push(format!(
@@ -214,6 +223,25 @@ fn unreadable(directory: &Path, depth: usize) -> Option<PathBuf> {
                 _ => None,
             }
         })
+}
+
+/// Returns a file of a table or an index that PostgreSQL could not open, as after a repair by root.
+fn unusable_table(data_dir: &Path) -> Option<PathBuf> {
+    let began = Instant::now();
+    let numbered = |directory: PathBuf| {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        entries
+            .filter(|it| {
+                it.file_name()
+                    .as_encoded_bytes()
+                    .first()
+                    .is_some_and(u8::is_ascii_digit)
+            })
+            .map(|it| it.path())
+    };
+    (numbered(data_dir.join("base")).flat_map(numbered))
+        .take_while(|_| began.elapsed() < TABLES_TIMEOUT)
+        .find(|it| access(it, Access::READ_OK | Access::WRITE_OK) == Err(rustix::io::Errno::ACCESS))
 }
 
 #[cfg(test)]
