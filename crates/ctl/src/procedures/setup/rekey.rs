@@ -9,6 +9,7 @@ use primacy_client::long_operation::Kind;
 use primacy_client::operations::{claim, pause};
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use self::choice::Root;
 use super::files::replication_mapping;
@@ -25,6 +26,14 @@ use crate::procedures::steps::{Probe, Progress};
 
 /// Maximum time for an agent to save a pause that was just requested.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time to wait for the end of the former sessions. The agent is stopped meanwhile.
+const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two signals to these sessions. It is short, because clients are waiting.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
+
+const END_SESSIONS: &str = "\
+SELECT count(pg_terminate_backend(pid)) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid)
+WHERE issuer_dn LIKE '/CN=primacy-%' AND backend_start < (SELECT backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid())";
 
 const NEXT_STEPS: &str = "\
 First append this host's new all.pem to the CA files of HAProxy, Prometheus, and other clients of the REST API, and reload them.
@@ -259,7 +268,7 @@ async fn renew_sessions(context: &Context, invitation: &Invitation) -> Result<()
     if !member.pg_ctl(&["reload"]).await? {
         return Ok(());
     }
-    // This login succeeds only after the reload. A host with new keys that has logged in since connects again.
+    // This login succeeds only after the reload. So a later session has the new keys.
     let address = ConnUrl {
         host: invitation.address.clone(),
         port: invitation.cluster.port,
@@ -270,5 +279,10 @@ async fn renew_sessions(context: &Context, invitation: &Invitation) -> Result<()
             Ok(member.log_in(&address).await.into())
         })
         .await?;
-    value(&session, "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_ssl WHERE issuer_dn LIKE '/CN=primacy-%' AND pid <> pg_backend_pid()").await.map(drop)
+    // After one signal, the walsender of a lost standby can hang while it sends its error, and commits then wait for it without a timeout.
+    let deadline = Instant::now() + SESSIONS_TIMEOUT;
+    while value(&session, END_SESSIONS).await? != "0" && Instant::now() < deadline {
+        sleep(SIGNAL_INTERVAL).await;
+    }
+    Ok(())
 }
