@@ -180,6 +180,10 @@ impl StandbyWatch {
                                 .admits(site, other.data.site.as_deref())
                     })
             });
+            // A standby connects again only after it has replayed its WAL, and strict mode would hold commits until then.
+            if global.synchronous_mode_strict && !has_replacement && member.data.has_replay_lag {
+                return None;
+            }
             let last_pulse = pulses_ended_at(member);
             let limit = match (has_replacement, last_pulse) {
                 (true, Some(_)) => timeout.min(LOST_HOST_TIMEOUT),
@@ -320,6 +324,29 @@ mod tests {
         });
         // The last pulse came at 9,770.
         assert_eq!(end, Some(12_270));
+    }
+
+    #[test]
+    fn strict_mode_keeps_the_connection_of_its_last_standby_while_replay_lags() {
+        let (mut world, mut watch) = (World::of("pg1"), StandbyWatch::default());
+        world.global.synchronous_mode_strict = true;
+        let connection = StandbyConnection {
+            pid: 2,
+            application_name: "pg2".into(),
+            holds_up_commits: true,
+            flushed: Lsn(1),
+            last_message: String::new(),
+        };
+        watch.record(vec![connection], Moment::default());
+        for lags in [false, true] {
+            world.cluster.members[1].data.has_replay_lag = lags;
+            let silent = watch.silent(
+                &world.cluster,
+                &world.global,
+                Moment(Duration::from_secs(5)),
+            );
+            assert_eq!(silent.is_empty(), lags);
+        }
     }
 
     #[test]
