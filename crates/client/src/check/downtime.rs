@@ -7,6 +7,9 @@ use primacy_model::{Member, MemberName};
 
 use super::Facts;
 
+/// Time in which a former primary starts, and confirms the commits of its successor.
+const REJOIN_TIME: Duration = Duration::from_secs(3);
+
 /// The replay that a change of leader has to wait for.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReplayDelay {
@@ -104,7 +107,18 @@ impl Facts<'_> {
         Some(ReplayDelay { catch_up, ..delay })
     }
 
-    pub(super) fn switchover_time(&self, candidate: &MemberName) -> Duration {
+    /// `standbys` are the members that could confirm commits, if the candidate needs one.
+    pub(super) fn switchover_time(
+        &self,
+        candidate: &MemberName,
+        standbys: Option<&[&Member]>,
+    ) -> Duration {
+        let is_ready =
+            |it: &&Member| !self.cluster.is_led_by(&it.name) && self.delay_of(&it.name).is_none();
+        let usual = match standbys.is_none_or(|it| it.iter().any(is_ready)) {
+            true => Forecast::PROMOTION_TIME,
+            false => Forecast::PROMOTION_TIME + REJOIN_TIME,
+        };
         let replay = match self.switchover_delay(candidate) {
             Some(ReplayDelay {
                 catch_up: Some(_), ..
@@ -115,8 +129,8 @@ impl Facts<'_> {
             .report_of(candidate)
             .is_some_and(|it| it.failsafe_active);
         match has_promised && !self.leader_awaits_candidates() {
-            true => Forecast::PROMOTION_TIME + replay.max(self.global.ttl),
-            false => Forecast::PROMOTION_TIME + replay,
+            true => usual + replay.max(self.global.ttl),
+            false => usual + replay,
         }
     }
 }

@@ -218,12 +218,14 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         blocks_commits: standbys.as_ref().is_some_and(Vec::is_empty),
         replay: match chosen {
             Some(candidate) => facts.switchover_delay(candidate),
-            None => facts.failover_delay(&forecast.winners, &standbys.unwrap_or_default()),
+            None => {
+                facts.failover_delay(&forecast.winners, standbys.as_deref().unwrap_or_default())
+            }
         },
         switchover_seconds: forecast
             .winners
             .first()
-            .map(|it| whole_seconds(facts.switchover_time(it))),
+            .map(|it| whole_seconds(facts.switchover_time(it, standbys.as_deref()))),
         exceptions,
         prospects: match forecast.winners.first() {
             Some(candidate) if !is_switchover => facts.prospects(candidate),
@@ -482,7 +484,9 @@ impl Facts<'_> {
 
     /// Returns whether the standbys would replace the leader before its lease has expired.
     fn is_fast(&self) -> bool {
-        self.has_fast_failover() && self.agents_cooperate()
+        self.has_fast_failover()
+            && self.agents_cooperate()
+            && self.cluster.switchover_wait().is_none()
     }
 
     /// Returns whether a failsafe promise holds, or the leader is about to ask for one. It outlasts an outage of the store by `ttl`.
@@ -602,14 +606,12 @@ let text = format!("restore_command on {name} does not return {file}, which the 
                 false => format!("{member} has a critical problem [{id}]"),
             });
         }
+        let standbys = self.needed_standbys(forecast, problems, is_switchover);
         let time = match is_switchover {
-            true => self.switchover_time(candidate),
+            true => self.switchover_time(candidate, standbys.as_deref()),
             false => {
                 let usual = self.failover_time(problems, false);
-                let standbys = self
-                    .needed_standbys(forecast, problems, false)
-                    .unwrap_or_default();
-                self.failover_delay(&forecast.winners, &standbys)
+                self.failover_delay(&forecast.winners, &standbys.unwrap_or_default())
                     .map_or(usual, |it| it.prolong(usual))
             }
         };

@@ -168,6 +168,7 @@ fn a_delayed_standby_confirms_no_commit_of_a_new_primary() {
     }));
     assert!(judge(&facts, None).blocks_commits);
     assert!(!judge(&facts, Some(&"pg2".into())).blocks_commits);
+    assert_eq!(judge(&facts, None).switchover_seconds, Some(4));
 }
 
 #[test]
