@@ -25,6 +25,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_WAIT_RATIO: u64 = 20;
 /// Time for which an overload counts. Without the optional work, the symptom ends before its cause.
 const OVERLOAD_MAX_AGE: Duration = Duration::from_secs(60);
+/// The `ttl` that leaves a starved agent time for a TLS handshake. It is Patroni's default.
+const AMPLE_TTL: Duration = Duration::from_secs(30);
 
 static LAST_STARVED: LazyLock<watch::Sender<Option<Instant>>> = LazyLock::new(Default::default);
 
@@ -34,6 +36,12 @@ fn is_recent(at: Option<Instant>) -> bool {
 
 pub(crate) fn is_overloaded() -> bool {
     is_recent(*LAST_STARVED.borrow())
+}
+
+/// Returns whether the agent is overloaded, or would notice that too late to open connections.
+pub(crate) fn is_at_risk(ttl: Duration) -> bool {
+    is_overloaded()
+        || ttl < AMPLE_TTL && rustix::process::getpriority_process(None).is_ok_and(|nice| nice >= 0)
 }
 
 /// Runs optional work. Drops it, and returns `None`, if the agent is overloaded or becomes so.
@@ -59,7 +67,8 @@ pub(crate) fn problem(name: &str) -> Option<Problem> {
 /// Keeps a connection to each member open, so that a failsafe request needs no TLS handshake.
 pub(crate) fn keep_connections(client: &HttpClient, me: &MemberName, cluster: &Cluster) {
     let others = cluster.members.iter().filter(|it| it.name != *me);
-    for url in others.filter_map(|it| route(it.data.api_url.as_ref()?, "liveness")) {
+    let urls = others.filter_map(|it| route(it.data.api_url.as_ref()?, "liveness"));
+    for url in urls.filter(|it| it.starts_with("https:")) {
         let client = client.clone();
         tokio::spawn(async move { client.get(&url, within(ASK_TIMEOUT)).await });
     }

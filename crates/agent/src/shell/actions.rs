@@ -100,7 +100,7 @@ impl Shell {
                 sent,
                 deadline,
             } => {
-                if overload::is_overloaded()
+                if overload::is_at_risk(self.machine.global().ttl)
                     && let Some((cluster, _)) = self.machine.view()
                 {
                     let me = &self.configuration.effective().local.name;
