@@ -68,16 +68,25 @@ async fn a_switchover_waits_for_replay_while_the_primary_writes() -> Result<()> 
     let cluster = pair().failover(Failover::Lease).start().await?;
     let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
     let thaw = fall_behind(&cluster, old, 1 - old).await?;
-    let report: Value = serde_json::from_str(&run(&cluster, "check --json").await?.1)?;
-    for field in ["seconds", "switchover_seconds", "replay_seconds"] {
-        ensure!(report["failover"][field].as_u64() > Some(100), "{report}");
-    }
+    wait(&cluster, "a forecast", async || {
+        let report: Value = serde_json::from_str(&run(&cluster, "check --json").await?.1)?;
+        for field in ["seconds", "switchover_seconds", "replay_seconds"] {
+            ensure!(report["failover"][field].as_u64() > Some(100), "{report}");
+        }
+        Ok(())
+    })
+    .await?;
     let rolling = format!("restart {SCOPE} --rolling");
     for command in ["switchover", "switchover --dry-run", "drill", &rolling] {
-        let (status, text) = run(&cluster, &format!("{command} --force --max-downtime 5")).await?;
-        ensure!(status != 0, "{text}");
-        contains(&text, "--max-downtime 5 cannot be kept: writes would stop")?;
+        wait(&cluster, command, async || {
+            let (status, text) =
+                run(&cluster, &format!("{command} --force --max-downtime 5")).await?;
+            ensure!(status != 0, "{text}");
+            contains(&text, "--max-downtime 5 cannot be kept: writes would stop")
+        })
+        .await?;
     }
+    ensure!(cluster.agents[old].get("/patroni").await?["timeline"] == 1);
     let leader = &cluster.agents[old];
     let request = json!({"leader": leader.name, "max_downtime": 5});
     contains(
