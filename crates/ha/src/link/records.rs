@@ -39,6 +39,15 @@ pub fn announcement(global: &GlobalConfig) -> Option<Announcement> {
     })
 }
 
+/// Removes what an interrupted `switchover-site` has left in the site that now follows `upstream`.
+fn complete_switch(config: &mut Map, upstream: &str) {
+    if config.shift_remove("site_switchover").is_some()
+        && let Some(slots) = config.get_mut("slots").and_then(|it| it.as_object_mut())
+    {
+        slots.shift_remove(&link::slot(upstream));
+    }
+}
+
 impl Round<'_> {
     /// Returns the next value of `/config`, if it must change.
     pub fn updated_config(&self) -> Option<Map> {
@@ -77,6 +86,15 @@ impl Round<'_> {
                 }
                 if !is_primary_site && answer.is_writable {
                     links.own.term = links.own.term.max(current.term.saturating_add(1));
+                }
+                if answer.is_writable
+                    && self.streams()
+                    && self
+                        .global
+                        .upstream_site()
+                        .is_some_and(|it| it.name == site.name)
+                {
+                    complete_switch(&mut config, &site.name);
                 }
                 *site = current.clone();
             }

@@ -190,11 +190,11 @@ impl Round<'_> {
             return None;
         }
         let text = if answer.announcement.upstream.as_deref() == Some(scope) {
+            // Both have the same history. Without the leader's own position, each site could name the other.
             let members = self.cluster.members.iter();
-            let own_end = members
-                .filter_map(|it| it.data.timeline.zip(it.data.xlog_location))
-                .max();
-            let their_end = self.answers_of(name).map(|it| it.position).max();
+            let own_end = members.filter_map(|it| it.data.xlog_location).max();
+            let own_end = own_end.max(Some(self.wal?.position()));
+            let their_end = self.answers_of(name).map(|it| it.position.1).max();
             let (_, (_, best)) = (own_end, own).max((their_end, theirs));
             format!(
                 "{scope} and {name} follow each other, and {best} has the most WAL. Unless a switch of sites is in progress, run \

@@ -50,7 +50,7 @@ fn round<'a>(w: &'a World, host: &str, role: SiteRole, term: u64) -> Round<'a> {
             upstream: is_standby.then(|| "shop".into()),
         },
         is_writable: role == SiteRole::Primary,
-        position: (Timeline(99), POSITION),
+        position: (Timeline(1), Lsn(2 * POSITION.0)),
         lacks_local_timeline: false,
     };
     let reply = (role != SiteRole::Unknown).then(|| (host.into(), Reply::Answer(answer)));
