@@ -74,6 +74,11 @@ fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
     let reached = upstreams.iter().filter(|it| it.error.is_none());
     let Some(upstream) = reached.max_by_key(|it| (it.accepts_writes, it.location)) else {
         return Some(match status.streams {
+            // A receiver keeps its state for a minute after the loss of its upstream.
+            true if !upstreams.is_empty() => format!(
+                "{name} cannot log in to the other site: commits that it has not received are lost. Make sure that the other site \
+                 accepts no writes"
+            ),
             true => format!(
                 "{name} streams from the other site. If that accepts writes, both sites will. {REMEDY}"
             ),
@@ -129,6 +134,7 @@ mod tests {
             (false, json!([down, standby(100)]), ""),
             (false, json!([down]), "does not stream"),
             (false, json!([]), "does not stream"),
+            (true, json!([down]), "cannot log in"),
             (true, json!([]), "If that accepts writes"),
         ] {
             let status = Status {

@@ -526,15 +526,12 @@ impl Switch<'_> {
                 at.elapsed().as_secs_f64()
             )
         });
-        let (leader, _) = target.leader()?;
-        let address = primacy_client::members::address(leader).map_err(|it| it.to_string())?;
-        let address = format!(
-            "{} (host {}, port {})",
-            leader.name, address.host, address.port
-        );
+        let address = describe_leader(&target)?;
         report(&self.progress, format!("{address} accepts writes"));
         clean_up(self.source, &source).await?;
-        self.wait(limit, plan::require_following).await?;
+        // The target may have had a failover meanwhile.
+        let ((), _, target) = self.wait(limit, plan::require_following).await?;
+        let address = describe_leader(&target)?;
         Ok(format!(
             "The primary is {address} in {}, and {} follows it.{}\nStill to do: move the clients and the backups to {0}.",
             target.name,
@@ -542,6 +539,15 @@ impl Switch<'_> {
             outage.unwrap_or_default(),
         ))
     }
+}
+
+fn describe_leader(site: &Snapshot) -> Result<String, String> {
+    let (leader, _) = site.leader()?;
+    let address = primacy_client::members::address(leader).map_err(|it| it.to_string())?;
+    Ok(format!(
+        "{} (host {}, port {})",
+        leader.name, address.host, address.port
+    ))
 }
 
 /// Removes what a completed switchover has left in its source.
