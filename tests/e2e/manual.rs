@@ -69,6 +69,26 @@ async fn rights_and_loss_of_a_site_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_failover_in_either_site_as_root() -> Result<()> {
+    follow(&["tests/manual/site-failovers.md"], false).await
+}
+
+#[tokio::test]
+async fn a_lost_site_returns_as_root() -> Result<()> {
+    follow(&["tests/manual/site-returns.md"], false).await
+}
+
+#[tokio::test]
+async fn hosts_lost_in_a_switch_of_sites_as_root() -> Result<()> {
+    follow(&["tests/manual/site-switch.md"], false).await
+}
+
+#[tokio::test]
+async fn remedies_of_a_switch_of_sites_as_root() -> Result<()> {
+    follow(&["tests/manual/site-remedies.md"], false).await
+}
+
+#[tokio::test]
 async fn silent_host_in_the_other_site_as_root() -> Result<()> {
     follow(&["tests/manual/silent-upstream.md"], false).await
 }

@@ -114,6 +114,18 @@ lose() {
     ssh "$1" 'ip link set eth0 down; poweroff -ff' || true
 }
 
+revive() {
+    ssh "$1" 'ip link set eth0 up; systemctl start primacy'
+}
+
+# follow_advice HOST WORDS COMMAND...: waits until the command advises `primacy WORDS…`, runs that on the host, and confirms.
+follow_advice() {
+    local line
+    line=$(eventually prints "\`primacy $2" "${@:3}") || return
+    line=${line#*"\`primacy $2"}
+    ssh "$1" "primacy $2${line%%\`*}" <<< y
+}
+
 # Writes in one session for as long as that lasts, and records the acknowledged rows. It runs on the application's host.
 write_forever() {
     while :; do
