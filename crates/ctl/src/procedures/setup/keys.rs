@@ -210,7 +210,8 @@ impl Keys {
 
     /// Returns whether the last third of the certificate's lifetime has begun. The agents warn later than that.
     pub(super) fn is_due(&self, now: Timestamp) -> Result<bool, Failure> {
-        Ok(validity(&self.host)?.end.duration_since(now) < self.lifetime()? / 3)
+        let left = validity(&self.host)?.end.duration_since(now);
+        Ok(left.is_negative() || left < self.lifetime()? / 3)
     }
 
     /// Returns the first end of an authority that needs an extension.
