@@ -154,6 +154,21 @@ async fn interrupted_and_late_rekey_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn renewal_under_load_as_root() -> Result<()> {
+    follow(&["tests/manual/renewals.md"], false).await
+}
+
+#[tokio::test]
+async fn renewal_after_expiry_as_root() -> Result<()> {
+    follow(&["tests/manual/late-renewal.md"], false).await
+}
+
+#[tokio::test]
+async fn rights_of_each_credential_as_root() -> Result<()> {
+    follow(&["tests/manual/rights.md"], false).await
+}
+
+#[tokio::test]
 async fn targets_and_gaps_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/targets.md"], false).await
 }

@@ -13,6 +13,10 @@ pub(super) async fn adopted_with_a_second_site(commit: &str) -> Result<()> {
     follow(commit, "tests/manual/release-adopted.md").await
 }
 
+pub(super) async fn renewed_and_restricted(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release-keys.md").await
+}
+
 async fn follow(commit: &str, page: &str) -> Result<()> {
     let mut command = manual::runner(programs::installed_by("release.sh", commit)?);
     command.env("PRIMACY_TEST_NEW_EXECUTABLE", crate::EXECUTABLE);

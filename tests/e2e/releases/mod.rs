@@ -39,6 +39,7 @@ release!(from_4d4007cb:
     embedded = agents::on_embedded,
     routers = router::both_routers_serve_both_agents,
     kept_member_is_upgraded = kept::finish,
+    renewal_and_access_rules_as_root = installed::renewed_and_restricted,
     interrupted_restore_with_pgbackrest_as_root = installed::with_an_interrupted_restore
 );
 release!(from_d75e11c3:
@@ -46,5 +47,6 @@ release!(from_d75e11c3:
     embedded = agents::on_embedded,
     routers = router::both_routers_serve_both_agents,
     kept_member_is_upgraded = kept::finish,
+    renewal_and_access_rules_as_root = installed::renewed_and_restricted,
     adoption_and_second_site_as_root = installed::adopted_with_a_second_site
 );
