@@ -1,4 +1,4 @@
-use primacy_client::long_operation::pause_advice;
+use primacy_client::long_operation::{LongOperation, pause_advice};
 use primacy_client::operations::Status;
 use primacy_client::operations::claim;
 use primacy_client::operations::pause::require_resumable;
@@ -21,6 +21,10 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     let cluster = remote.read(&target).await?;
     match (global_config(&cluster).pause, pause) {
         (is_paused, _) if is_paused == pause && context.is_strict && cluster.config.is_some() => {
+            // That pause would end during the caller's maintenance.
+            if let Some(operation) = LongOperation::pausing(&cluster).filter(|_| pause) {
+                refuse!("Cluster is already paused: {}", operation.advice());
+            }
             strict::require_applied(context, &remote, &target, pause).await?;
             let state = if pause { "already" } else { "not" };
             return context.print(format!("Cluster is {state} paused. Nothing changed."));
