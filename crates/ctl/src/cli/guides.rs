@@ -37,12 +37,12 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
                 .danger("On a rebuilt host of an existing cluster, `init` creates a second, empty cluster: use `join` there. --adopt may restart PostgreSQL."),
             Guide::of("invite", &["--address 10.0.0.12 | ssh pg2 primacy join", "--address 10.0.0.20 --router --output app.invitation"])
                 .danger("An invitation contains private keys. Keep it out of logs, and delete its file after use."),
-            Guide::of("join", &["--site zone-b pg2.invitation"])
+            Guide::of("join", &["--site zone-b pg2.invitation", "--renew pg2.invitation"])
                 .danger("If a standby already runs in the data directory, `join` takes it over, and restarts it."),
             Guide::of("forget", &["pg3"])
                 .danger("The primary stops keeping WAL for the member, which then may need a new copy of the data."),
             Guide::of("rekey", &[""])
-                .danger("Every host needs a new certificate afterwards. Automatic failover is paused until all have one."),
+                .danger("Every host needs a new certificate afterwards. Automatic failover is paused until all have one. To renew certificates without a pause, use `join --renew`."),
             Guide::of("haproxy-config", &["> postgresql.cfg"]),
         ],
     ),
@@ -68,7 +68,7 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
     (
         "Change the leader",
         &[
-            Guide::of("switchover", &["--dry-run", "--candidate pg2 --force --strict-exit-codes"])
+            Guide::of("switchover", &["--dry-run", "--max-downtime 5", "--candidate pg2 --force --strict-exit-codes"])
                 .danger("Writes stop until the new primary is promoted, and direct connections to the old primary end."),
             Guide::of("failover", &["--candidate pg2 --dry-run", "--candidate pg2"])
                 .danger("A failover loses the commits that the candidate has not received. If the leader is healthy, use `switchover`."),
@@ -89,7 +89,7 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
             Guide::of("pause", &["--wait"])
                 .danger("Until `resume`, no failover happens, and no agent starts a stopped PostgreSQL."),
             Guide::of("resume", &["--wait"])
-                .danger("The agents start stopped servers, and demote any primary without the leader lock."),
+                .danger("The agents start stopped servers, and demote any primary without the leader lock. --abandon leaves an operation unfinished."),
             Guide::of("flush", &["shop switchover", "shop pg3 restart"]),
             Guide::of("upgrade", &["--to 18 --check", "--to 18 --keep pg3"])
                 .danger("Writes stop during the upgrade. --revert loses all commits since the upgrade."),
@@ -111,12 +111,12 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
         &[
             Guide::of("backup enable", &["--daily 03:00"])
                 .danger("`backup enable` on a copy of a cluster must not use the repository of the original."),
+            Guide::of("backup verify", &["--into /srv/scratch"])
+                .danger("`backup verify` reads the whole repository, and needs room for a copy of the data."),
             Guide::of("backup list", &[""]),
             Guide::of("backup run", &["--full"])
                 .danger("`backup run` also deletes the backups that are past their retention."),
-            Guide::of("backup verify", &[""])
-                .danger("`backup verify` reads the whole repository, and needs room for a copy of the data."),
-            Guide::of("restore", &["--to '10 minutes ago' --beside -- psql shop", "--to '2026-01-31 14:30+01' --replace"])
+            Guide::of("restore", &["--to '10 minutes ago' --beside -- psql shop", "--to '2026-01-31 14:30+01' --replace --dry-run"])
                 .danger("--replace stops the cluster, and discards all commits after the target on every member."),
             Guide::of("switchover-site", &["--to west.yml --dry-run"])
                 .danger("Writes stop until the other site is promoted, and applications must then connect there."),
