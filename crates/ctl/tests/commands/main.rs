@@ -9,6 +9,7 @@ mod members;
 mod query;
 mod render;
 mod restart;
+mod scripts;
 mod show;
 mod switchover;
 mod whole_cluster;
