@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::error::refuse;
 use crate::render::write_result;
 use crate::schedule::timestamp;
-use crate::sql::connection::{Connection, Outcome, QueryError};
+use crate::sql::connection::{Connection, NO_RESULTS, Outcome, QueryError};
 use crate::sql::libpq::Login;
 
 /// The SQL, and the member or role that runs it.
@@ -153,6 +153,10 @@ async fn ask(
     match in_role {
         Ok(true) => match connection.execute(&question.sql).await {
             Ok(outcome) => Ok(Ok(outcome)),
+            Err(error) if context.is_strict && error.text == NO_RESULTS => Ok(Ok(Outcome {
+                columns: Vec::new(),
+                rows: Vec::new(),
+            })),
             Err(error) => report(error, context),
         },
         Ok(false) => Ok(Err(no_member())),

@@ -32,6 +32,9 @@ pub(crate) struct Outcome {
     pub(crate) rows: Vec<Vec<Value>>,
 }
 
+/// The error of `patronictl` after a statement that has succeeded, but is not a query.
+pub(crate) const NO_RESULTS: &str = "no results to fetch";
+
 /// A failed connection or query.
 pub(crate) struct QueryError {
     /// The text after `ERROR, SQLSTATE: `: the code, or a message if there is no code.
@@ -152,7 +155,7 @@ impl Connection {
                 _ => {}
             }
         }
-        last.ok_or_else(|| sentence("no results to fetch"))
+        last.ok_or_else(|| sentence(NO_RESULTS))
     }
 }
 
