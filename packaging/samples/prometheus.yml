@@ -11,9 +11,10 @@ scrape_configs:
 - job_name: primacy
   static_configs:
   - targets: ['10.0.0.11:8008', '10.0.0.12:8008', '10.0.0.13:8008']
-  # If the REST API uses HTTPS (cert_file and key_file only if it requires client certificates):
-  # scheme: https
-  # tls_config: {ca_file: /etc/prometheus/ca.pem, cert_file: /etc/prometheus/client.pem, key_file: /etc/prometheus/client.key}
+  # After `primacy init`, copy a member's /etc/primacy/tls/all.pem beside this file. For a REST API without TLS, delete the next two settings.
+  scheme: https
+  # Add cert_file and key_file only if the REST API requires client certificates.
+  tls_config: {ca_file: all.pem}
 # If applications connect through `primacy router`:
 # - job_name: primacy-router
 #   static_configs:

@@ -166,6 +166,8 @@ impl Prometheus {
             .with("10.0.0.11:8008", &target(0))?
             .with("10.0.0.12:8008", &target(1))?
             .with(", '10.0.0.13:8008'", "")?
+            .with("scheme: https", "")?
+            .with("tls_config: {ca_file: all.pem}", "")?
             .with("# - job_name", "- job_name")?
             .with("#   static_configs", "  static_configs")?
             .with("#   - targets", "  - targets")?
