@@ -6,7 +6,7 @@ EXECUTABLES := $(or $(CARGO_TARGET_DIR),target)/debug
 NEXTEST := $(CARGO) nextest run --workspace --locked
 
 .PHONY: help setup build deb dist demo test test-full test-long test-upgrade test-patroni test-docs test-deb test-dist test-container \
-    test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos fuzz audit bench docs fmt lint lint-scripts
+    test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos fuzz audit bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo          three members that survive the loss of their primary'
@@ -72,6 +72,10 @@ test-deb:
 	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
 	    $$as_root scripts/test-deb.sh "$$package"; $$as_root scripts/test-deb-replace.sh "$$package"; \
 	    $$as_root scripts/test-deb-reboot.sh "$$package"
+
+test-ansible:
+	@scripts/setup.sh tests deb debootstrap ansible
+	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-ansible.sh "$$package"
 
 test-dist:
 	@scripts/setup.sh deb rpm debootstrap
@@ -166,6 +170,7 @@ DRIVERS := tests/e2e/router/drivers.py
 lint-scripts:
 	@scripts/setup.sh linters
 	shellcheck --external-sources $(filter %.sh,$(LINTED)) .ci/* tests/manual/functions.sh packaging/debian/pg_*
+	cd packaging/ansible && LC_ALL=C.UTF-8 ansible-lint --offline --strict --profile production playbook.yml inventory.yml < /dev/null
 	$$(scripts/venv.sh linters)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED)) $(DRIVERS)
 	$$(scripts/venv.sh linters)/ruff format --no-cache --line-length 140 --diff $(filter %.py,$(LINTED)) $(DRIVERS)
 	$$(scripts/venv.sh linters)/mypy --strict --cache-dir /dev/null $(filter %.py,$(LINTED))

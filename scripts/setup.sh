@@ -32,7 +32,8 @@ for group; do
             needed+=("file /usr/share/java/HikariCP.jar libhikaricp-java")
             ;;
         browser) needed+=("command chromium chromium" "command chromedriver chromium-driver") ;;
-        linters) needed+=("command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
+        ansible) needed+=("command ansible-playbook ansible-core" "command ssh openssh-client") ;;
+        linters) needed+=("command ansible-lint ansible-lint" "command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
         deb) needed+=("command dpkg-shlibdeps dpkg-dev" "command python3 python3") ;;
         arm64) needed+=("command aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu" "file /usr/aarch64-linux-gnu/include/stdio.h libc6-dev-arm64-cross" "command qemu-aarch64 qemu-user") ;;
         rpm) needed+=("command rpmbuild rpm" "command strace strace") ;;

@@ -34,7 +34,7 @@ done
 scripts/units.sh "$root/usr/lib/systemd/system"
 install -D -m 644 packaging/systemd/primacy.sysusers "$root/usr/lib/sysusers.d/primacy.conf"
 install -m 644 packaging/{primacy,router,witness}.sample.yml "$root/usr/share/primacy"
-cp -r packaging/samples "$root/usr/share/primacy/samples"
+cp -r packaging/{ansible,samples} "$root/usr/share/primacy"
 install -m 644 LICENSE-APACHE LICENSE-MIT "$root/usr/share/doc/primacy"
 scripts/licenses.py > "$root/usr/share/doc/primacy/THIRD-PARTY-LICENSES"
 gzip -9nc CHANGELOG.md > "$root/usr/share/doc/primacy/CHANGELOG.md.gz"

@@ -1,0 +1,9 @@
+---
+# automation.md in the manual describes these variables. primacy_cluster and primacy_clients have no default.
+primacy_package: ""
+primacy_postgresql_version: 15
+primacy_site: ""
+primacy_client_names: []
+primacy_init_options: []
+primacy_pgbackrest_conf: ""
+primacy_backup_time: "03:00"
