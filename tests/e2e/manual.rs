@@ -49,6 +49,16 @@ async fn second_life_with_keepalived_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn repetitions_exit_codes_and_prometheus_as_root() -> Result<()> {
+    follow(&["tests/manual/scripts.md"], false).await
+}
+
+#[tokio::test]
+async fn no_dry_run_changes_anything_with_pgbackrest_and_upgrade_as_root() -> Result<()> {
+    follow(&["tests/manual/dry-runs.md"], false).await
+}
+
+#[tokio::test]
 async fn adoption_of_a_grown_server_as_root() -> Result<()> {
     follow(&["tests/manual/grown-server.md"], false).await
 }
