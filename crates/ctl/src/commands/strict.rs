@@ -1,14 +1,19 @@
 //! The tests behind strict exit codes. They read the store, because a member's response does not prove the requested state.
 
+use std::time::Duration;
+
 use primacy_client::members::names;
 use primacy_client::operations::switchover::Plan;
 use primacy_client::{Remote, Target, global_config};
-use primacy_model::Cluster;
+use primacy_model::{Cluster, Role};
 
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::procedures::steps::{Probe, Progress};
+
+/// Maximum time for a new leader to replay its WAL, and to be promoted. It is the default of `primary_start_timeout`.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) fn require_cluster(context: &mut Context, target: &Target, cluster: &Cluster) {
     if cluster.members.is_empty() && cluster.config.is_none() {
@@ -52,7 +57,33 @@ pub(super) async fn require_new_leader(
             leader.name
         );
     }
-    Ok(())
+    require_promotion(context, remote, target, &leader.name).await
+}
+
+/// Waits until the leader is promoted. If that fails, the former primary may lead again, so a script must not reboot it earlier.
+pub(super) async fn require_promotion(
+    context: &Context,
+    remote: &Remote,
+    target: &Target,
+    name: &str,
+) -> Result<(), Failure> {
+    let probe = async || {
+        let cluster = match remote.read(target).await {
+            Ok(cluster) => cluster,
+            Err(error) => return Ok(Probe::Waiting(error.to_string())),
+        };
+        if !cluster.is_led_by(name) {
+            refuse!("{name} no longer leads. `primacy why` has the reason");
+        }
+        let role = cluster.leader_member().and_then(|it| it.data.role);
+        Ok(Probe::ready_if(
+            matches!(role, Some(Role::Primary | Role::StandbyLeader)),
+            format!("{name} leads, but is not promoted yet"),
+        ))
+    };
+    Progress::of(context)
+        .wait(Some(PROMOTION_TIMEOUT), probe)
+        .await
 }
 
 /// With `--wait`, waits until every member has applied the pause, or its end. The key of a lost member expires meanwhile.

@@ -49,6 +49,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         Clusters::Groups(_) => remote.read(&target).await?,
     };
     if let Some(name) = strict::leading_candidate(context, &cluster) {
+        strict::require_promotion(context, &remote, &target, &name).await?;
         return context.print(format!("{name} is already the leader. Nothing changed."));
     }
     if context.options.is_set("dry-run") {

@@ -90,6 +90,7 @@ async fn a_strict_switchover_fails_unless_the_candidate_leads() {
     for (leader, code) in [("pg0", 1), ("pg1", 0), ("pg2", 1)] {
         let world = World::demo().await;
         world.member("pg2", json!({})).await;
+        world.member(leader, json!({"role": "primary"})).await;
         world.answer(200, "Switched over");
         world.then("leader", leader);
         run(
