@@ -63,9 +63,9 @@ pub(crate) fn leader(body: &Map<String, Value>) -> Option<FailsafeLeader> {
     })
 }
 
-/// Asks all members at once, each by its `api_url`, until `deadline`.
+/// Asks all members at once, each by its `api_url`, until `deadline`. Each attempt has its own client.
 pub(crate) async fn ask(
-    client: &HttpClient,
+    clients: &[HttpClient; 2],
     members: BTreeMap<MemberName, String>,
     leader: &FailsafeLeader,
     deadline: Instant,
@@ -74,7 +74,7 @@ pub(crate) async fn ask(
     join_all(members.into_iter().map(|(name, api_url)| {
         let body = body.clone();
         async move {
-            let reply = ask_one(client, &name, &api_url, body, deadline).await;
+            let reply = ask_one(clients, &name, &api_url, body, deadline).await;
             (name, reply)
         }
     }))
@@ -84,7 +84,7 @@ pub(crate) async fn ask(
 }
 
 async fn ask_one(
-    client: &HttpClient,
+    clients: &[HttpClient; 2],
     name: &str,
     api_url: &str,
     body: Bytes,
@@ -95,7 +95,7 @@ async fn ask_one(
     };
 
     let mut last = None;
-    for _ in 0..2 {
+    for client in clients {
         let by = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
         match client.post(&url, body.clone(), by).await {
             Ok(answer) => {

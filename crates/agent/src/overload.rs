@@ -65,9 +65,12 @@ pub(crate) fn problem(name: &str) -> Option<Problem> {
 }
 
 /// Keeps a connection to each member open, so that a failsafe request needs no TLS handshake.
+///
+/// Members keep a connection only after a pulse with a query. They may close it at any time, so `client` must serve only requests that
+/// are repeated.
 pub(crate) fn keep_connections(client: &HttpClient, me: &MemberName, cluster: &Cluster) {
     let others = cluster.members.iter().filter(|it| it.name != *me);
-    let urls = others.filter_map(|it| route(it.data.api_url.as_ref()?, "liveness"));
+    let urls = others.filter_map(|it| route(it.data.api_url.as_ref()?, "pulse?keep"));
     for url in urls.filter(|it| it.starts_with("https:")) {
         let client = client.clone();
         tokio::spawn(async move { client.get(&url, within(ASK_TIMEOUT)).await });

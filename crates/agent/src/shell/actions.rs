@@ -83,10 +83,10 @@ impl Shell {
                 members,
                 leader,
             } => {
-                let client = self.peers.clone();
+                let clients = [self.kept_peers.clone(), self.peers.clone()];
                 self.report(async move {
                     let by = clock::instant(deadline);
-                    let answers = failsafe::ask(&client, members, &leader, by).await;
+                    let answers = failsafe::ask(&clients, members, &leader, by).await;
                     Event::FailsafeAnswered { sent, answers }
                 });
             }
@@ -104,7 +104,7 @@ impl Shell {
                     && let Some((cluster, _)) = self.machine.view()
                 {
                     let me = &self.configuration.effective().local.name;
-                    overload::keep_connections(&self.peers, me, cluster);
+                    overload::keep_connections(&self.kept_peers, me, cluster);
                 }
                 let leases = Arc::clone(&self.store.leases);
                 let ttl = self.machine.requested_ttl();

@@ -68,6 +68,8 @@ pub(crate) struct Shell {
     guards: Guards,
     outputs: Outputs,
     peers: HttpClient,
+    /// Only for the first attempt of a failsafe request. See [`crate::overload::keep_connections`].
+    kept_peers: HttpClient,
     events: mpsc::UnboundedSender<Event>,
     /// The role after the last step.
     role: Role,
@@ -272,6 +274,7 @@ impl Shell {
         let takeover_method = parts.store.store().takeover_method();
         let conn_url =
             settings::local(parts.configuration.effective(), false, takeover_method).conn_url;
+        let kept_peers = crate::settings::peer_client(&parts.configuration.effective().local);
         let shell = Shell {
             role: parts.machine.memory().role,
             machine: parts.machine,
@@ -324,6 +327,7 @@ impl Shell {
                 callbacks: CallbackRunner::new(),
             },
             peers: parts.peers,
+            kept_peers,
             events,
             failures: Failures::default(),
             failing_steps: FailingSteps::default(),

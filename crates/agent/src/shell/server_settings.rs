@@ -114,6 +114,7 @@ impl Shell {
                 tracing::info!("the local configuration changed");
                 let local = &self.configuration.effective().local;
                 self.peers = settings::peer_client(local);
+                self.kept_peers = settings::peer_client(local);
                 self.store
                     .client
                     .store()
