@@ -6,6 +6,8 @@
   delegate_to: "{{ item }}"
   loop: "{{ primacy_all_hosts }}"
   ignore_unreachable: true
+  # Otherwise, an unreachable host would still end the play.
+  any_errors_fatal: false
   register: primacy_survey
   changed_when: false
   when: inventory_hostname == ansible_play_batch[0]
