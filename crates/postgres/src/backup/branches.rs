@@ -90,7 +90,10 @@ impl ArchiveReader {
         let own = Branch {
             timeline: lineage.timeline,
             last_commit: self.last_commit(&files).await?.map(|it| it.at),
-            last_backup: backups.last().map(|it| it.start),
+            last_backup: backups
+                .last()
+                .filter(|it| it.timeline == lineage.timeline)
+                .map(|it| it.start),
         };
         let (mut rivals, mut continued) = (Vec::new(), Vec::new());
         for other in others {
@@ -163,7 +166,7 @@ impl fmt::Display for Branch {
             [self.last_commit, self.last_backup].map(|it| it.map_or("none".into(), utc));
         write!(
             f,
-            "--timeline {}    last commit: {commit}, last backup: {backup}",
+            "--timeline {}    last commit: {commit}, last backup of its own: {backup}",
             self.timeline
         )
     }
