@@ -123,7 +123,7 @@ follow_advice() {
     local line
     line=$(eventually prints "\`primacy $2" "${@:3}") || return
     line=${line#*"\`primacy $2"}
-    ssh "$1" "primacy $2${line%%\`*}" <<< y
+    ssh "$1" "primacy $2${line%%\`*}" <<< $'y\ny'
 }
 
 # Writes in one session for as long as that lasts, and records the acknowledged rows. It runs on the application's host.
