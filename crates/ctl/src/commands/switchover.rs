@@ -169,7 +169,7 @@ async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String>
     let response = remote.get(leader, "", STATUS_TIMEOUT).await.ok()?;
     let replay =
         primacy_ha::PeerReport::from_json(&serde_json::from_str(&response.body).ok()?)?.replay;
-    replay.is_worth_awaiting().then(|| {
+    replay.may_take_long().then(|| {
         format!(
             "{} is still read-only: it must first replay {replay}",
             leader.name

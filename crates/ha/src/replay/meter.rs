@@ -50,8 +50,10 @@ impl ReplayMeter {
             received,
             replayed,
         };
+        // The end of a slow replay is measured too.
+        let is_busy = replay.is_busy() || replay.is_behind() && self.behind_since.is_some();
         self.windows = match self.windows {
-            _ if !replay.is_busy() => None,
+            _ if !is_busy => None,
             Some((_, next)) if replayed < next.replayed => Some((sample, sample)),
             Some((_, next)) if now.since(next.at) >= WINDOW => Some((next, sample)),
             windows => windows.or(Some((sample, sample))),

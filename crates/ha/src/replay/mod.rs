@@ -17,6 +17,8 @@ use crate::situation::Situation;
 
 pub use meter::ReplayMeter;
 
+/// The size of a WAL page. A smaller backlog counts as none.
+const PAGE: u64 = 8192;
 /// Bytes per second of a replay that was not measured.
 const ASSUMED_RATE: u64 = 128 << 20;
 /// Maximum part of a WAL record for whose rest replay plausibly waits. With more, the startup process is frozen in that wait.
@@ -44,9 +46,9 @@ pub struct ReplayRates {
 }
 
 impl Replay {
-    /// The smallest backlog that is measured. A healthy standby of a busy primary usually has less.
-    pub const MIN_BACKLOG: u64 = 256 << 10;
-    /// Maximum time of a replay for which nothing waits. The other steps of a promotion take as long.
+    /// The backlog at which a measurement begins. A healthy standby of a busy primary usually has less.
+    pub const MIN_BACKLOG: u64 = 64 << 10;
+    /// Maximum time of a replay that forecasts and choices ignore. The other steps of a promotion take as long.
     pub const SHORT: Duration = Duration::from_millis(500);
 
     pub fn of(wal: &WalStatus, rates: Option<ReplayRates>) -> Self {
@@ -80,7 +82,7 @@ impl Replay {
     /// Adds the fields that Patroni lacks to the object `xlog`, if there is a backlog.
     pub fn add_to(&self, xlog: &mut Value) {
         match self.rates {
-            _ if self.backlog < Self::MIN_BACKLOG => {}
+            _ if self.backlog < PAGE || xlog["paused"] == true => {}
             _ if self.is_held => xlog["replay_held"] = json!(true),
             Some(rates) => {
                 xlog["replay_rate"] = json!(rates.replayed);
@@ -92,7 +94,17 @@ impl Replay {
 
     /// Returns whether replay is working off a backlog, so that its rate can be measured.
     pub fn is_busy(&self) -> bool {
-        self.backlog >= Self::MIN_BACKLOG && !self.is_held
+        self.is_behind() && (self.backlog >= Self::MIN_BACKLOG || self.rates.is_some())
+    }
+
+    /// Returns whether waiting may shorten a promotion. No rate predicts the rest: a megabyte of VACUUM's WAL reads 140 MB of tables.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.backlog >= PAGE && !self.is_held
+    }
+
+    /// Returns the bytes by which the backlog must shrink to count as progress.
+    pub(crate) fn least_progress(&self) -> u64 {
+        (self.backlog / 100).clamp(1, Self::MIN_BACKLOG / 2)
     }
 
     /// Returns the time that replay adds to a promotion, or zero if it is [short](Self::SHORT).
@@ -111,17 +123,17 @@ impl Replay {
         let rates = self.rates.filter(|_| self.is_busy())?;
         let gain = rates.replayed.saturating_sub(rates.received);
         // A smaller difference is noise.
-        (gain > (rates.replayed / 10).max(Self::MIN_BACKLOG / 4)).then(|| self.time_at(gain))
+        (gain > (rates.replayed / 10).max(self.least_progress() / 4)).then(|| self.time_at(gain))
     }
 
-    /// Returns whether waiting may shorten a promotion.
-    pub fn is_worth_awaiting(&self) -> bool {
+    /// Returns whether replay is slow, or has not been measured yet.
+    pub fn may_take_long(&self) -> bool {
         self.is_busy() && (self.rates.is_none() || !self.time().is_zero())
     }
 
     /// A replay that stands still counts with one page per second.
     fn time_at(&self, rate: u64) -> Duration {
-        Duration::from_millis(self.backlog.saturating_mul(1000) / rate.max(8192))
+        Duration::from_millis(self.backlog.saturating_mul(1000) / rate.max(PAGE))
     }
 }
 
@@ -146,7 +158,7 @@ impl fmt::Display for Replay {
 pub(crate) fn delays_takeover(s: &Situation<'_>) -> Option<String> {
     let replay = s.memory.replay.current;
     replay
-        .is_worth_awaiting()
+        .is_behind()
         .then(|| format!("this member must first replay {replay}"))
 }
 

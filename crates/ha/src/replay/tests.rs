@@ -36,7 +36,7 @@ fn the_time_follows_from_the_backlog_and_the_recent_rate() {
     let growing = measured((0..=10).map(|it| (110 + 3 * it, 2 * it)), |_| ());
     assert_eq!(growing.current.catch_up_time(), None);
     let busy = measured((0..=10).map(|it| (5 + 50 * it, 50 * it)), |_| ());
-    assert!(!busy.is_lagging && !busy.current.is_worth_awaiting());
+    assert!(!busy.is_lagging && !busy.current.may_take_long());
     let idle = measured([(110, 0), (110, 2), (110, 110)], |_| ());
     assert_eq!(idle, ReplayMeter::default());
 }
@@ -52,7 +52,7 @@ fn a_replay_that_a_promotion_would_release_is_not_slow() {
     ];
     for hold in holds {
         let meter = measured([(12, 0); 9], hold);
-        assert!(!meter.is_lagging && !meter.current.is_worth_awaiting());
+        assert!(!meter.is_lagging && !meter.current.is_behind());
         assert_eq!(meter.next_sample(NOW), None);
     }
 }

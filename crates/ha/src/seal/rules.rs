@@ -20,7 +20,7 @@ pub(super) const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two requests for the seals of the other members.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time between two observations of a replay that delays a takeover. It suffices to measure the rate.
+/// Time between two observations of a replay that delays a takeover. Clients may wait this long in addition.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The end of the refusal of a member that has contact with the leader. Candidates read it, so it must not change.

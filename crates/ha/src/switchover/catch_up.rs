@@ -26,7 +26,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two passes of a long wait.
-const MAX_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Replay::SHORT;
 
 /// What the leader has seen of the candidates since a switchover became due.
 #[derive(Clone, Debug, PartialEq)]
@@ -52,6 +52,10 @@ pub(super) enum Verdict {
 struct Progress {
     /// Measures the distance from the candidate's replay to the end of the primary's WAL.
     meter: ReplayMeter,
+    /// The end of the WAL at the last pass.
+    end: Option<Lsn>,
+    /// The candidate has replayed all WAL of the pass before that.
+    keeps_up: bool,
     /// The smallest distance, and its time.
     nearest: (u64, Moment),
     /// `None` if the candidate has never been seen to stream from this server.
@@ -191,7 +195,7 @@ impl CatchUp {
         let (replay, (_, nearest_at)) = (progress.meter.current, progress.nearest);
         // A burst of writes must not undo a long wait.
         let may_shrink = now.since(nearest_at) < SHRINK_TIMEOUT + nearest_at.since(self.since) / 2;
-        if replay.is_worth_awaiting() && may_shrink {
+        if replay.is_behind() && !progress.keeps_up && may_shrink {
             return Verdict::Wait(SwitchoverWait::Replay {
                 member,
                 bytes: replay.backlog,
@@ -221,6 +225,8 @@ impl Progress {
     fn new(now: Moment) -> Self {
         Progress {
             meter: ReplayMeter::default(),
+            end: None,
+            keeps_up: false,
             nearest: (u64::MAX, now),
             confirmed: None,
             unconfirmed_since: None,
@@ -265,7 +271,13 @@ impl Progress {
             end,
             now,
         );
-        if backlog.saturating_add(Replay::MIN_BACKLOG) <= self.nearest.0 {
+        // After a burst of writes, the new WAL alone may take long.
+        self.keeps_up = self
+            .end
+            .replace(end)
+            .is_some_and(|last| backlog <= last.behind(end))
+            && self.meter.current.time().is_zero();
+        if backlog.saturating_add(self.meter.current.least_progress()) <= self.nearest.0 {
             self.nearest = (backlog, now);
         }
     }

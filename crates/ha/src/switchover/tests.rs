@@ -218,6 +218,10 @@ fn switchover_catch_up_lasts_while_the_backlog_shrinks() {
     assert_eq!(end_of_wait(to_pg2(), |_, _| ()), (0, true));
     assert_eq!(end_of_wait(to_pg2(), shrinks), (60, true));
     assert_eq!(end_of_wait(to_pg2(), stays), (5, true));
+    let ends_with_vacuum = |second: u64, it: &mut crate::PeerReport| {
+        it.replay.backlog = (10u64.saturating_sub(second) << 21) + (60 - second) * 15_000;
+    };
+    assert_eq!(end_of_wait(to_pg2(), ends_with_vacuum), (60, true));
     let limited = || {
         to_pg2().with(|w| {
             w.cluster.failover.as_mut().unwrap().max_downtime = Some(Duration::from_secs(5))
