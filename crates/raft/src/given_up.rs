@@ -86,7 +86,8 @@ pub(crate) fn call_lost_hosts(core: &Core, answers: &[Standing]) {
     learned.lost.extend(reported.cloned());
     let is_unasked =
         |host: &&String| **host != core.addr && answers.iter().all(|it| it.0 != **host);
-    for host in learned.lost.iter().filter(is_unasked).cloned() {
+    for host in learned.lost.iter().filter(is_unasked) {
+        let host = host.clone();
         let (peers, deadline) = (core.peers.clone(), Instant::now() + PROBE_TIMEOUT);
         tokio::spawn(async move {
             drop(
