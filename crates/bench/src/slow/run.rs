@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use futures_util::future::select_ok;
 use primacy_testkit::programs::CommandLine;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Implementation, StoreKind, Target, TestCluster, Writer, patroni};
+use primacy_testkit::{
+    Implementation, StoreKind, Target, TestCluster, Writer, patroni, wait_until,
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -82,9 +84,18 @@ pub(super) async fn measure(
             cluster.network()?.heal()?;
         }
         Event::Switchover => {
-            let output = cluster
-                .control_by(implementation, &["switchover", SCOPE, "--force"])
-                .await?;
+            // Both implementations refuse if one request to the candidate is late. An operator then tries again.
+            let output = wait_until("a switchover", OUTAGE_TIMEOUT, async || {
+                let output = cluster
+                    .control_by(implementation, &["switchover", SCOPE, "--force"])
+                    .await?;
+                if output.contains("Switchover failed") {
+                    eprintln!("{implementation:?} has refused a switchover");
+                    bail!(output);
+                }
+                Ok(output)
+            })
+            .await?;
             cluster
                 .wait_leader_other_than(roles.leader, OUTAGE_TIMEOUT)
                 .await
