@@ -4,6 +4,8 @@
 //! inside TLS ([`crate::handshake`]). During a rollout, members with `allow_unencrypted` also communicate with peers without TLS.
 
 use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use primacy_config::local::RaftTls;
@@ -12,16 +14,22 @@ use primacy_net::{
     Verify,
 };
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 
 use crate::RaftError;
 
 /// The first byte of every TLS connection. A frame of a handshake begins with 0.
 const HANDSHAKE: u8 = 0x16;
 
+/// Maximum age of the client's certificates before a connection reads them again. It limits the reads while a peer is down.
+const CLIENT_MAX_AGE: Duration = Duration::from_secs(30);
+
 /// Both ends of TLS connections.
 pub(crate) struct Tls {
     settings: RaftTls,
-    client: RwLock<TlsClient>,
+    client: Arc<RwLock<TlsClient>>,
+    /// Locked during a read, so that a hung disk blocks only one thread.
+    client_read_at: Arc<Mutex<Instant>>,
     server: TlsServer,
 }
 
@@ -32,7 +40,10 @@ impl Tls {
             what: error.to_string(),
         };
         Ok(Tls {
-            client: RwLock::new(TlsClient::new(&client_options(settings)).map_err(wrong)?),
+            client: Arc::new(RwLock::new(
+                TlsClient::new(&client_options(settings)).map_err(wrong)?,
+            )),
+            client_read_at: Arc::new(Mutex::new(Instant::now())),
             server: TlsServer::new(&server_options(settings)).map_err(wrong)?,
             settings: settings.clone(),
         })
@@ -44,6 +55,21 @@ impl Tls {
         self.server.replace(&server_options(&self.settings))?;
         *self.client.write() = client;
         Ok(())
+    }
+
+    /// Reads renewed certificates in the background, for later connections. Only a node calls [`Self::reload`], and a client may run as long.
+    fn refresh_client(&self) {
+        let read_at = self.client_read_at.clone().try_lock_owned().ok();
+        let Some(mut read_at) = read_at.filter(|it| it.elapsed() > CLIENT_MAX_AGE) else {
+            return;
+        };
+        let (client, options) = (self.client.clone(), client_options(&self.settings));
+        tokio::task::spawn_blocking(move || {
+            if let Ok(renewed) = TlsClient::new(&options) {
+                *client.write() = renewed;
+            }
+            *read_at = Instant::now();
+        });
     }
 
     pub(crate) fn allows_unencrypted(&self) -> bool {
@@ -58,6 +84,7 @@ impl Tls {
     ) -> io::Result<Box<dyn Duplex>> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
+        self.refresh_client();
         let client = self.client.read().clone();
         client.upgrade(host, stream).await
     }
