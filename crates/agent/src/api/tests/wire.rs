@@ -190,7 +190,7 @@ async fn headers_come_in_order() {
     let answer = bench.raw(&promise).await;
     assert_eq!(
         names(&answer),
-        "Server Content-Type Lsn X-B X-A Connection Content-Length Date",
+        "Server Content-Type Lsn X-B X-A Connection Date Content-Length",
         "{answer}"
     );
     assert_eq!(header(&answer, "lsn"), Some("73973584"));
@@ -199,7 +199,7 @@ async fn headers_come_in_order() {
     let page = bench.raw("GET /config HTTP/1.0\r\n\r\n").await;
     assert_eq!(
         names(&page),
-        "Server Content-Type Connection Content-Length Date",
+        "Server Content-Type Connection Date Content-Length",
         "{page}"
     );
 
