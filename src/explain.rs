@@ -152,10 +152,9 @@ mod tests {
         let suggestion = |name| explain(name).unwrap_err();
         assert!(suggestion("race.lagg").contains("did you mean `race.lag`?"));
         assert!(suggestion("rice.votes").contains("did you mean `race.votes`?"));
-        assert!(
-            suggestion("lag")
-                .contains("`race.lag` or `switchover.lag` or `maximum_lag_on_failover`")
-        );
+        assert!(suggestion("lag").contains(
+            "`race.lag` or `switchover.lag` or `replica.replay-lag` or `maximum_lag_on_failover`"
+        ));
         assert!(suggestion("").contains("did you mean `"));
     }
 
