@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """`apt`, `dpkg`, `systemctl`, and `poweroff` on the hosts of scripts/manual.py."""
 
-import contextlib
 import os
 import pwd
 import shlex
@@ -80,9 +79,6 @@ def start(unit):
     log = open(f"/var/log/{unit}.log", "ab")
     process = subprocess.Popen(command, cwd="/", env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     Path(f"/run/{unit}.pid").write_text(str(process.pid))
-    if nice:
-        with contextlib.suppress(OSError):
-            Path(f"/proc/{process.pid}/autogroup").write_text(nice[0])
 
 
 def running(unit):
