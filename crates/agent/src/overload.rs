@@ -17,8 +17,10 @@ use crate::clock::within;
 use crate::peers::{ASK_TIMEOUT, route};
 use crate::published::StatusSnapshot;
 
-/// Time after which a renewal is late. It usually takes milliseconds.
-const LATE_DELAY: Duration = Duration::from_millis(500);
+/// The share of `ttl` after which a renewal is late. A shorter stall does not endanger the lease, and must not suspend `check`.
+const LATE_SHARE: f64 = 0.1;
+/// Each snapshot converts the lease's deadline from another clock, so the deadline varies by less than this.
+const CLOCK_MARGIN: Duration = Duration::from_millis(50);
 /// Time between the two readings of a measurement.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// A starved agent waits this many times as long for a processor as it runs.
@@ -81,12 +83,11 @@ pub(crate) fn keep_connections(client: &HttpClient, me: &MemberName, cluster: &C
 pub(crate) async fn watch_renewals(mut status: watch::Receiver<Arc<StatusSnapshot>>) {
     while status.wait_for(|it| it.lease_until.is_some()).await.is_ok() {
         let before = Arc::clone(&status.borrow());
-        // Each snapshot converts the deadline from another clock, so it varies slightly.
-        let known = before.lease_until.map(|it| it + LATE_DELAY / 10);
+        let known = before.lease_until.map(|it| it + CLOCK_MARGIN);
         let is_settled =
             |it: &Arc<StatusSnapshot>| it.lease_until.is_none() || it.lease_until > known;
         let renewed = timeout(
-            before.global.loop_wait + LATE_DELAY,
+            before.global.loop_wait + before.global.ttl.mul_f64(LATE_SHARE),
             status.wait_for(is_settled),
         );
         match renewed.await.map(|it| it.is_ok()) {
