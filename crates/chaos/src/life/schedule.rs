@@ -73,7 +73,8 @@ const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Return, "return", 16),
     (Kind::Renew, "renew", 1),
     (Kind::RenewLose, "renew-lose", 2),
-    (Kind::Link, "link", 3),
+    // Only `--two-sites` adds it, because two cores bear no other schedule beside two sites.
+    (Kind::Link, "link", 0),
     (Kind::CutLink, "cut-link", 3),
     (Kind::LoseWestLeader, "lose-west-leader", 4),
     (Kind::StartAlone, "start-alone", 2),
