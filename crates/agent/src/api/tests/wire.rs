@@ -199,7 +199,7 @@ async fn headers_come_in_order() {
     let page = bench.raw("GET /config HTTP/1.0\r\n\r\n").await;
     assert_eq!(
         names(&page),
-        "Server Content-Type Connection Date Content-Length",
+        "Server Content-Type Date Connection Content-Length",
         "{page}"
     );
 
