@@ -162,7 +162,7 @@ impl Run {
             .await
     }
 
-    /// Returns whether a restore has refused to choose a history, and only the store could have told it which.
+    /// Returns whether a restore has refused to choose a history, and only the store could have named the right one.
     fn asks_for_history(&self, attempt: &Attempt) -> bool {
         !self.strays.is_empty()
             && self.hosts.lost.len() == self.hosts.members().len()
