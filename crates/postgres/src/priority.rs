@@ -6,7 +6,8 @@
 use std::sync::OnceLock;
 use std::{fs, io, thread};
 
-use rustix::process::{Pid, getpid, getpriority_process, getsid, setpriority_process};
+use procfs::process::Process;
+use rustix::process::{Pid, getpriority_process, setpriority_process};
 use tokio::process::{Child, Command};
 
 /// The agent's nice value, which `LimitNICE` of the units permits. Each of its threads then weighs as much as 28 queries.
@@ -35,10 +36,15 @@ pub fn raise_priority() -> io::Result<()> {
         }
     }
     // Outside of a CPU cgroup, some kernels share the processor among sessions first, and each process of PostgreSQL is a session.
-    if getsid(None) == Ok(getpid()) {
+    if leads_session() {
         let _ = fs::write("/proc/self/autogroup", nice.to_string());
     }
     Ok(())
+}
+
+/// A session that began outside of the PID namespace has the id 0, which `rustix::process::getsid` cannot represent.
+fn leads_session() -> bool {
+    (Process::myself().and_then(|it| it.stat())).is_ok_and(|it| it.session == it.pid)
 }
 
 /// Starts a program without the agent's priority. Blocks.
