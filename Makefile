@@ -105,13 +105,13 @@ sim:
 # See docs/develop/simulator.md. MUTANTS="NAME ..." selects a subset.
 sim-mutants:
 	@scripts/setup.sh
-	@scripts/sim-mutants.sh $(MUTANTS) $(if $(PART),$$(basename --suffix .patch crates/sim/mutants/*.patch | split --number r/$(PART)))
+	@scripts/sim-mutants.sh $(MUTANTS) $(if $(PART),$$(basename --suffix .patch testing/sim/mutants/*.patch | split --number r/$(PART)))
 
 sim-seeds:
 	@scripts/setup.sh tests
 	$(NEXTEST) --run-ignored only -E 'binary(=simulation)'
 
-# See crates/seal-model/src/lib.rs. One search needs up to 4 GB of memory.
+# See testing/seal-model/src/lib.rs. One search needs up to 4 GB of memory.
 seal-model:
 	@scripts/setup.sh tests
 	$(CARGO) nextest run --locked -p primacy-seal-model --run-ignored all --no-capture
@@ -155,7 +155,7 @@ fmt:
 	$(CARGO) fmt --all
 
 lint: lint-scripts
-	@for patch in crates/sim/mutants/*.patch; do git apply --check $$patch || { echo "update the mutant $$patch" >&2; exit 1; }; done
+	@for patch in testing/sim/mutants/*.patch; do git apply --check $$patch || { echo "update the mutant $$patch" >&2; exit 1; }; done
 	@tree=$$($(CARGO) tree --locked -p primacy-agent -e normal --prefix none) && ! echo "$$tree" | grep -E '^(primacy-ctl|ratatui|axum) ' \
 	    || { echo "the agent must use primacy-client, and none of the front ends" >&2; exit 1; }
 	$(CARGO) fmt --all --check

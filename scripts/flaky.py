@@ -10,7 +10,7 @@ MAX_FLAKY = 2
 # Names a file that lists the flaky tests of all stages, which then share the limit.
 RECORD = "PRIMACY_TEST_FLAKY"
 
-# The errors of crates/testkit, tests/manual/functions.sh, and some scenarios.
+# The errors of testing/testkit, tests/manual/functions.sh, and some scenarios.
 FATAL = {
     "a lost commit": r"\d+ acknowledged (commits|rows) are missing|got the answer \w+, and has \d+ rows|has the wrong number of rows"
     r"|leads, which was not synchronous",

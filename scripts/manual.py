@@ -21,7 +21,7 @@ and services are stand-ins: `apt install` copies the files of a package, and `sy
 `make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
 example of a time, and the commands can use tests/manual/functions.sh.
 
-With --serve, there is no page. A program requests hosts on the standard input: see crates/testkit/src/hosts.
+With --serve, there is no page. A program requests hosts on the standard input: see testing/testkit/src/hosts.
 """
 
 import argparse

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Breaks one rule at a time, as the patches in crates/sim/mutants say, and has the simulator find each of them:
+# Breaks one rule at a time, as the patches in testing/sim/mutants say, and has the simulator find each of them:
 #
 #     scripts/sim-mutants.sh [NAME...]
 #
@@ -9,7 +9,7 @@
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
-mutants=$root/crates/sim/mutants
+mutants=$root/testing/sim/mutants
 hours=${PRIMACY_MUTANT_HOURS:-2000}
 
 work=$(mktemp -d)

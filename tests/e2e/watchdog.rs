@@ -1,4 +1,4 @@
-//! Tests the watchdog with a simulated device (`crates/testkit/src/watchdog.rs`).
+//! Tests the watchdog with a simulated device (`testing/testkit/src/watchdog.rs`).
 
 use std::fs;
 use std::path::Path;

@@ -19,7 +19,7 @@
 //!    timeline from which it is promoted. A vote of a member on a later one needs a known writer on both sides. Patroni never knows it,
 //!    and its votes still count.
 //!
-//! `crates/seal-model` checks the rules, and has a counterexample against each shortcut in rules 1, 3, 5, and 6.
+//! `testing/seal-model` checks the rules, and has a counterexample against each shortcut in rules 1, 3, 5, and 6.
 
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, Lsn, MemberName, Observation, Timeline};

@@ -21,7 +21,7 @@
 //! A wrong suspicion costs a failover and never a commit. The lease, the fence, and the watchdog work as without seals: they stop
 //! reads, and commits that wait for no standby.
 //!
-//! `crates/seal-model` checks this argument in a small cluster. Change the model before you change a rule.
+//! `testing/seal-model` checks this argument in a small cluster. Change the model before you change a rule.
 
 mod contact;
 mod doubt;

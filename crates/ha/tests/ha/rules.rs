@@ -55,7 +55,7 @@ fn tests_in(text: &str) -> BTreeSet<String> {
 
 fn all_tests() -> Vec<String> {
     let mut files = Vec::new();
-    for directory in ["crates", "src", "tests"] {
+    for directory in ["crates", "src", "testing", "tests"] {
         sources(&root().join(directory), &mut files);
     }
     files

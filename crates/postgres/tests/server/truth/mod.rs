@@ -4,7 +4,7 @@
 //! With `PRIMACY_TRACES=DIRECTORY` the tests in `real` write what they see there, for user postgres to write to, instead of
 //! comparing it. A script that was changed is recorded again that way.
 //!
-//! In `crates/sim`, these tests would be optimized, which takes minutes.
+//! In `testing/sim`, these tests would be optimized, which takes minutes.
 
 mod modelled;
 mod real;
