@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::command::Run;
+use crate::process::command::Run;
 use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Maximum time to read files and settings.

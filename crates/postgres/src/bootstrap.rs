@@ -10,12 +10,13 @@ use primacy_model::{CustomBootstrap, SystemIdentifier};
 use tokio::time::Instant;
 
 use self::verifier::verifier;
-use crate::command::Run;
-use crate::connection::{Connection, identifier, literal};
-use crate::recovery::{bootstrap_settings, wants_standby};
+use crate::config::files;
+use crate::config::recovery::{bootstrap_settings, wants_standby};
+use crate::process::command::Run;
 use crate::server::BootstrapFiles;
 use crate::settings::Credentials;
-use crate::{Error, OperationLimit, Server, StartRequest, Started, StopMode, StopRequest, files};
+use crate::sql::connection::{Connection, identifier, literal};
+use crate::{Error, OperationLimit, Server, StartRequest, Started, StopMode, StopRequest};
 
 /// Functions that pg_rewind calls on its source.
 const REWIND_FUNCTIONS: &[&str] = &[

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::bootstrap::QUIET;
-use crate::connection::{Connection, identifier, literal};
-use crate::conninfo::Conninfo;
 use crate::settings::{CitusDatabase, Settings};
+use crate::sql::connection::{Connection, identifier, literal};
+use crate::sql::conninfo::Conninfo;
 use crate::{Error, Server};
 
 const DUPLICATE_DATABASE: &str = "42P04";

@@ -3,7 +3,7 @@ use std::path::PathBuf;
 
 use primacy_model::SystemIdentifier;
 
-use crate::command::CommandError;
+use crate::process::command::CommandError;
 
 /// Why an operation on the server failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,13 @@
 //! Fuzzes the parsers for PostgreSQL's output and files. Run with `make fuzz`.
 
-use crate::conninfo::Conninfo;
-use crate::{control, history, observe, postmaster, recovery, replica, session, version, wal};
+use crate::config::recovery;
+use crate::data::control;
+use crate::health::observe;
+use crate::process::postmaster;
+use crate::sql::conninfo::Conninfo;
+use crate::sql::session;
+use crate::wal::history;
+use crate::{replica, version, wal};
 
 #[test]
 #[ignore = "long: make fuzz"]

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use primacy_model::PostmasterIdentity;
 use tokio::time::Instant;
 
-use crate::{Error, Server, files};
+use crate::config::files;
+use crate::{Error, Server};
 
 /// Returns whether the marker records a promotion request for this postmaster.
 pub(crate) fn is_marked(data_dir: &Path, postmaster: PostmasterIdentity) -> bool {

@@ -10,11 +10,12 @@ use primacy_model::ReplicaMethod;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::command::Run;
-use crate::conninfo::Conninfo;
-use crate::transfer::{self, Transfer};
-use crate::unfinished::Unfinished;
-use crate::{CommandError, Error, OperationLimit, Server, pgpass};
+use crate::config::pgpass;
+use crate::data::transfer::{self, Transfer};
+use crate::data::unfinished::Unfinished;
+use crate::process::command::Run;
+use crate::sql::conninfo::Conninfo;
+use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Attempts of pg_basebackup, and the time between them.
 const ATTEMPTS: u32 = 2;
@@ -194,7 +195,7 @@ impl Server {
         if !refused.is_empty() {
             tracing::error!("compress option for basebackup is not allowed");
         }
-        let dsn = crate::host_order::silent_last(source)
+        let dsn = crate::sql::host_order::silent_last(source)
             .await
             .with_keepalives()
             .with_credentials(&settings.replication)

@@ -10,7 +10,7 @@ use indexmap::IndexMap;
 use primacy_model::PostmasterIdentity;
 use tokio::time::Instant;
 
-use crate::recovery::TARGETS;
+use crate::config::recovery::TARGETS;
 use crate::{Error, Server};
 
 /// The other parameters that a restore may rely on.

@@ -11,12 +11,12 @@ use std::time::Duration;
 use primacy_model::{ControlState, SystemIdentifier};
 use tokio::time::Instant;
 
-use crate::command::Run;
-use crate::connection::{Connection, literal};
-use crate::conninfo::Conninfo;
-use crate::divergence::{Divergence, LocalPosition};
-use crate::transfer::Transfer;
-use crate::unfinished::Unfinished;
+use crate::data::transfer::Transfer;
+use crate::data::unfinished::Unfinished;
+use crate::process::command::Run;
+use crate::sql::connection::{Connection, literal};
+use crate::sql::conninfo::Conninfo;
+use crate::wal::divergence::{Divergence, LocalPosition};
 use crate::{
     CommandError, Error, OperationLimit, Server, StopMode, StopPolicy, StopRequest, Successors,
     WalsenderClient,

@@ -10,15 +10,16 @@ use primacy_model::{
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::connection::Connection;
-use crate::control::{ControlFile, ControlSource};
-use crate::listening::{self, ActiveListenSettings};
-use crate::postmaster::ListenAddresses;
-use crate::server_log::StartLog;
+use crate::Error;
+use crate::config::listening::{self, ActiveListenSettings};
+use crate::config::working_settings::WorkingSettings;
+use crate::data::control::{ControlFile, ControlSource};
+use crate::health::writes::Writes;
+use crate::process::postmaster::ListenAddresses;
+use crate::process::server_log::StartLog;
+use crate::process::{postmaster, stale_lock};
 use crate::settings::{LoginRole, Settings};
-use crate::working_settings::WorkingSettings;
-use crate::writes::Writes;
-use crate::{Error, postmaster, stale_lock};
+use crate::sql::connection::Connection;
 
 /// Maximum concurrent disk operations. A hung disk blocks at most this many threads; further operations fail at their deadline.
 const DISK_THREADS: usize = 8;
@@ -50,9 +51,9 @@ pub(crate) struct Memory {
     pub(crate) recovery: Option<IndexMap<String, String>>,
     /// The timeline that the standby follows instead of the latest one.
     pub(crate) fixed_timeline: Option<Timeline>,
-    pub(crate) host_order: Option<crate::host_order::HostOrder>,
+    pub(crate) host_order: Option<crate::sql::host_order::HostOrder>,
     pub(crate) is_claiming_slot: bool,
-    pub(crate) failing_archive: Option<crate::failing_archive::FailingArchive>,
+    pub(crate) failing_archive: Option<crate::replication::failing_archive::FailingArchive>,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,
     /// The last attempt to read the settings of a restore failed.
@@ -81,7 +82,7 @@ pub(crate) struct Memory {
     pub(crate) replayed: Option<(String, Lsn, Timeline)>,
     /// The last attempt to read the replay timeline failed, and the log says so.
     pub(crate) replay_timeline_unknown: bool,
-    pub(crate) asynchronous_writers: crate::asynchronous_writers::KnownWriters,
+    pub(crate) asynchronous_writers: crate::replication::asynchronous_writers::KnownWriters,
     /// The last output of pg_controldata.
     pub(crate) control: Option<(ControlSource, ControlFile)>,
     /// This agent has begun to create a cluster in the data directory.

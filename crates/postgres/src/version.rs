@@ -2,7 +2,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::Instant;
 
-use crate::command::Run;
+use crate::process::command::Run;
 use crate::{Error, MAX_MAJOR, MIN_MAJOR, OperationLimit, Server};
 
 impl Server {

@@ -1,13 +1,18 @@
-//! Reading WAL with pg_waldump.
+//! The local WAL and its timelines. This file reads records with pg_waldump.
 
+pub(crate) mod divergence;
 mod end;
+pub(crate) mod foreign_timeline;
+pub(crate) mod history;
+pub(crate) mod last_wal;
 pub(crate) mod pages;
+pub(crate) mod same_wal;
 mod streaming;
 
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use crate::command::Run;
+use crate::process::command::Run;
 use crate::{Error, OperationLimit, Server};
 
 const SWITCH_RECORD_BYTES: u64 = 24;

@@ -29,23 +29,44 @@ const LOGGERS: [(&str, &str); 36] = [
         "patroni.postgresql.bootstrap",
     ),
     (
-        "primacy_postgres::callbacks",
+        "primacy_postgres::process::callbacks",
         "patroni.postgresql.callback_executor",
     ),
     (
-        "primacy_postgres::command",
+        "primacy_postgres::process::command",
         "patroni.postgresql.cancellable",
     ),
-    ("primacy_postgres::files", "patroni.postgresql.config"),
-    ("primacy_postgres::follow", "patroni.postgresql.config"),
-    ("primacy_postgres::recovery", "patroni.postgresql.config"),
+    (
+        "primacy_postgres::config::files",
+        "patroni.postgresql.config",
+    ),
+    (
+        "primacy_postgres::replication::follow",
+        "patroni.postgresql.config",
+    ),
+    (
+        "primacy_postgres::config::recovery",
+        "patroni.postgresql.config",
+    ),
     ("primacy_postgres::replica", "patroni.postgresql.bootstrap"),
     ("primacy_postgres::rewind", "patroni.postgresql.rewind"),
-    ("primacy_postgres::session", "patroni.postgresql.connection"),
+    (
+        "primacy_postgres::sql::session",
+        "patroni.postgresql.connection",
+    ),
     ("primacy_postgres::settings", "patroni.postgresql.config"),
-    ("primacy_postgres::slot_files", "patroni.postgresql.slots"),
-    ("primacy_postgres::slots", "patroni.postgresql.slots"),
-    ("primacy_postgres::start", "patroni.postgresql.postmaster"),
+    (
+        "primacy_postgres::replication::slot_files",
+        "patroni.postgresql.slots",
+    ),
+    (
+        "primacy_postgres::replication::slots",
+        "patroni.postgresql.slots",
+    ),
+    (
+        "primacy_postgres::process::start",
+        "patroni.postgresql.postmaster",
+    ),
     ("primacy_postgres", "patroni.postgresql"),
     ("primacy_raft", "patroni.dcs.raft"),
     ("primacy_watchdog", "patroni.watchdog.linux"),

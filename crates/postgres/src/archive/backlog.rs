@@ -13,9 +13,10 @@ use super::keep::{KEEPING, KEPT, directories};
 use super::status::{status, waiting};
 use super::timelines::{ClusterHistory, history_before, newest_history};
 use super::{CHECK_TIMEOUT, describe};
-use crate::backup_label::is_backup;
-use crate::unfinished::Unfinished;
-use crate::{Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient, files};
+use crate::config::files;
+use crate::data::backup_label::is_backup;
+use crate::data::unfinished::Unfinished;
+use crate::{Conninfo, Error, OperationLimit, Server, WalMarker, WalsenderClient};
 
 /// Time between two attempts to archive what is left. PostgreSQL's archiver waits as long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);

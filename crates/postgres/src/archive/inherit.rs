@@ -16,11 +16,12 @@ use super::keep::{directory, sync};
 use super::status::{is_pending, status, waiting};
 use super::timelines::{ClusterHistory, history_before, segment_start};
 use super::{CHECK_TIMEOUT, describe};
-use crate::foreign_timeline::history_file;
-use crate::history::ends;
+use crate::config::files;
+use crate::wal::foreign_timeline::history_file;
+use crate::wal::history::ends;
 use crate::wal::pages::begins_at;
 use crate::wal::segment_name;
-use crate::{Error, Server, files};
+use crate::{Error, Server};
 
 /// In the data directory.
 const MARKER: &str = "primacy.inherited_wal";

@@ -18,9 +18,9 @@ use super::file::Push;
 use super::status::{mark_done, status, waiting};
 use super::timelines::{is_segment, segment_start};
 use super::{CHECK_TIMEOUT, describe};
-use crate::backup_label::is_backup;
-use crate::unfinished::Unfinished;
-use crate::wal_marker::COPY_TIMEOUT;
+use crate::data::backup_label::is_backup;
+use crate::data::unfinished::Unfinished;
+use crate::data::wal_marker::COPY_TIMEOUT;
 use crate::{Error, OperationLimit, Server, WalMarker};
 
 /// Held while files are copied: a file that was archived meanwhile must not be copied again.

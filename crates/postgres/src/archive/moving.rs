@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::keep::{KEEPING, copy_history, directories, free, prepare, sync};
 use super::status::{status, waiting};
 use super::timelines::{ClusterHistory, history_before, segment_start};
-use crate::history::end_of;
+use crate::wal::history::end_of;
 use crate::{Error, Server};
 
 impl Server {

@@ -16,7 +16,8 @@ use super::inherit::Inheritance;
 use super::status::{is_pending, park, queue, settle};
 use super::timelines::is_segment;
 use super::{CHECK_TIMEOUT, describe};
-use crate::{Error, OperationLimit, Server, postmaster};
+use crate::process::postmaster;
+use crate::{Error, OperationLimit, Server};
 
 /// Time between two readings of the archiver's statistics. PostgreSQL repeats a failed command after a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

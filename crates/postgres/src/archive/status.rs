@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::{Error, files};
+use crate::Error;
+use crate::config::files;
 
 pub(super) fn status(wal: &Path, file: &str, status: &str) -> PathBuf {
     wal.join("archive_status").join(format!("{file}.{status}"))

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use primacy_model::{Lsn, Timeline};
 
-use crate::history::{HistoryLine, ends, parse_history};
+use crate::wal::history::{HistoryLine, ends, parse_history};
 use crate::wal::segment_name;
 use crate::{Error, read_lossy};
 

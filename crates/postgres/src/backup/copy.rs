@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::repository::run_with_code;
 use super::{Backup, Places, Repository, RestorePlan, Stage, run};
-use crate::foreign_timeline::history_file;
-use crate::recovery::quote;
+use crate::config::recovery::quote;
+use crate::wal::foreign_timeline::history_file;
 use crate::{Error, Server, Settings, is_recovery_guc, read_lossy, replace_file};
 
 /// Shows that a restore has created the directory, and so may delete it. It is locked during a fetch and during a replay.
@@ -269,7 +269,7 @@ impl RestoredCopy {
             ("recovery_target_action", action.into()),
         ]);
         // The backup's own files may have a target of another kind, and PostgreSQL permits only one.
-        let others = crate::recovery::TARGETS
+        let others = crate::config::recovery::TARGETS
             .iter()
             .filter(|it| settings.iter().all(|own| own.0 != **it));
         let others = others.map(|it| (*it, String::new())).collect_vec();

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::lineage::Restore;
 use super::segment::Summary;
 use super::{Backup, Catalog, Lineage, WalFile, utc};
-use crate::foreign_timeline::history_file;
+use crate::wal::foreign_timeline::history_file;
 
 /// Time for which a gap must stay the same before it counts. Files overtake each other in a parallel `archive-push`, and after a failover.
 pub const GAP_DELAY: Duration = Duration::from_secs(30);

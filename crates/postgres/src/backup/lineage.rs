@@ -46,7 +46,7 @@ impl Lineage {
     }
 
     pub(super) fn end_of(&self, ancestor: Timeline) -> Option<Lsn> {
-        crate::history::end_of(&self.history, ancestor)
+        crate::wal::history::end_of(&self.history, ancestor)
     }
 
     pub(super) fn contains(&self, backup: &Backup) -> bool {

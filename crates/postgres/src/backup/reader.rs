@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 use super::coverage::{Listing, Tail};
 use super::segment::{Summary, summarize};
 use super::{Backup, Catalog, Coverage, Lineage, Repository, Target, WalFile};
-use crate::command::spawn;
-use crate::foreign_timeline::history_file;
+use crate::process::command::spawn;
+use crate::wal::foreign_timeline::history_file;
 use crate::{Error, parse_history};
 
 /// Maximum time to list all files, or to fetch one. An object store may need a tenth of a second for each of thousands of directories.

@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 use super::Catalog;
 use crate::Error;
-use crate::command::{is_withheld, spawn};
+use crate::process::command::{is_withheld, spawn};
 
 /// Maximum time to read a small file of the repository. It is shorter than that of a command's request to an agent.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);

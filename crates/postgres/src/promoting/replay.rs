@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
 
-use crate::{Error, Server, postmaster};
+use crate::process::postmaster;
+use crate::{Error, Server};
 
 /// Time between checks while waiting for a process to react.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

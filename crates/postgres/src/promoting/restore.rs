@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::TimelineSearch;
-use crate::{Error, Server, postmaster};
+use crate::process::postmaster;
+use crate::{Error, Server};
 
 /// Time between two checks for the end of recovery. Clients wait meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

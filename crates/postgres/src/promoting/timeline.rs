@@ -10,8 +10,9 @@ use primacy_model::{Lsn, Timeline};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::foreign_timeline::{LaterTimeline, SEARCH_TIMEOUT, history_file};
-use crate::{Error, Server, files};
+use crate::config::files;
+use crate::wal::foreign_timeline::{LaterTimeline, SEARCH_TIMEOUT, history_file};
+use crate::{Error, Server};
 
 /// Minimum wait for the archive that is logged. A promotion without one takes a fraction of it.
 const NOTABLE_DELAY: Duration = Duration::from_millis(500);

@@ -9,10 +9,10 @@ use rustix::fs::{Access, access, statvfs};
 use tokio::time::Instant;
 
 use super::places;
-use crate::command::Run;
-use crate::connection::Connection;
-use crate::conninfo::Conninfo;
-use crate::observe::data_directory;
+use crate::health::observe::data_directory;
+use crate::process::command::Run;
+use crate::sql::connection::Connection;
+use crate::sql::conninfo::Conninfo;
 use crate::{Error, OperationLimit, ReplicaRequest, Server, WalsenderClient};
 
 impl Server {

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use primacy_model::{ReplicaMethod, SystemIdentifier};
 use tokio::time::Instant;
 
-use crate::connection::Connection;
-use crate::conninfo::Conninfo;
-use crate::copy_marker::{record, record_file, recorded};
-use crate::wipe::{linked, rename_aside};
-use crate::{Error, Server, WalsenderClient, files};
+use crate::config::files;
+use crate::data::copy_marker::{record, record_file, recorded};
+use crate::data::wipe::{linked, rename_aside};
+use crate::sql::connection::Connection;
+use crate::sql::conninfo::Conninfo;
+use crate::{Error, Server, WalsenderClient};
 
 /// The offset of the system identifier in a WAL segment, and its end.
 const WAL_SYSTEM_IDENTIFIER: std::ops::Range<usize> = 24..32;

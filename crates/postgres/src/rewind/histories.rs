@@ -5,7 +5,7 @@
 use primacy_model::Timeline;
 use tokio::time::Instant;
 
-use crate::history::end_of;
+use crate::wal::history::end_of;
 use crate::{Error, HistoryLine, Server, WalsenderClient};
 
 impl Server {

@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 
 use crate::bootstrap::connect_grant;
-use crate::command::Run;
-use crate::connection::{literal, user};
+use crate::process::command::Run;
+use crate::sql::connection::{literal, user};
 use crate::version::parse_major;
 use crate::{Error, OperationLimit, Server};
 

@@ -35,7 +35,7 @@ impl Salvaged {
     /// Returns whether this history has the commits after all: the repair did not happen, and their member has led again.
     pub fn is_part_of(&self, history: &[HistoryLine]) -> bool {
         self.last_commit.is_some_and(|(timeline, position)| {
-            crate::history::end_of(history, timeline) > Some(position)
+            crate::wal::history::end_of(history, timeline) > Some(position)
         })
     }
 }

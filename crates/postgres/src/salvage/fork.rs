@@ -11,7 +11,7 @@ use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use super::segments::{Lineage, OPEN, Segments, lineage};
-use crate::connection::Connection;
+use crate::sql::connection::Connection;
 use crate::{Conninfo, Error, Server, WalsenderClient};
 
 /// Bytes before the end of a timeline that show whether both servers have the same WAL there.

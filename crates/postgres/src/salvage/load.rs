@@ -10,7 +10,7 @@ use itertools::Itertools;
 
 use super::report::Report;
 use super::rows::FORMAT_SETTINGS;
-use crate::connection::{identifier, literal};
+use crate::sql::connection::{identifier, literal};
 use crate::{Conninfo, Settings};
 
 /// Maximum length of the part of a name that comes from the table. PostgreSQL allows 63 bytes.

@@ -31,8 +31,8 @@ pub(crate) use self::private::ARGUMENT as PRIVATE_SERVER_ARGUMENT;
 use self::records::Commits;
 use self::report::{Missing, Report};
 use self::segments::Segments;
-use crate::backup_label::is_backup;
-use crate::observe::data_directory;
+use crate::data::backup_label::is_backup;
+use crate::health::observe::data_directory;
 use crate::{Conninfo, Error, OperationLimit, Server, WalMarker};
 
 /// The format of the files that this release writes.

@@ -12,13 +12,15 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::arguments::arguments;
-use crate::command::{Output, Run};
-use crate::connection::{Connection, SessionOptions};
-use crate::start::CONTROL_MINIMUMS;
+use crate::config::files;
+use crate::process::arguments::arguments;
+use crate::process::command::{Output, Run};
+use crate::process::start::CONTROL_MINIMUMS;
+use crate::process::{postmaster, stale_lock};
+use crate::sql::connection::{Connection, SessionOptions};
 use crate::{
-    CommandError, Conninfo, Credentials, Error, OperationLimit, Server, WalMarker, files, kill_now,
-    postmaster, postmaster_death, stale_lock,
+    CommandError, Conninfo, Credentials, Error, OperationLimit, Server, WalMarker, kill_now,
+    postmaster_death,
 };
 
 /// The argument by which each agent distinguishes this server from the member's, also after a restart.

@@ -17,7 +17,7 @@ use super::places::{Operation, Place};
 use super::records::{Commit, Xid};
 use super::report::Rows;
 use super::tables::FIRST_USER_OID;
-use crate::connection::{Connection, identifier, literal};
+use crate::sql::connection::{Connection, identifier, literal};
 use crate::{Error, Server};
 
 /// Maximum places in one statement.

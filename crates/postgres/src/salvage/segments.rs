@@ -13,7 +13,7 @@ use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use super::records::Record;
-use crate::command::Run;
+use crate::process::command::Run;
 use crate::wal::{last_valid, segment_name};
 use crate::{ControlFile, Error, HistoryLine, OperationLimit, Server};
 
@@ -26,7 +26,7 @@ const POSITION_OFFSET: u64 = 8;
 pub(super) type Lineage = Vec<(Timeline, Lsn)>;
 
 pub(super) fn lineage(history: &[HistoryLine], current: Timeline) -> Lineage {
-    let ended = crate::history::ends(history).into_iter();
+    let ended = crate::wal::history::ends(history).into_iter();
     ended.chain([(current, OPEN)]).collect()
 }
 

@@ -14,7 +14,7 @@ use super::private::PrivateServer;
 use super::report::{Missing, Name, Prepared, Report, Table};
 use super::rows::{Output, Reader, Selection, at_places};
 use super::{Diverged, halfway};
-use crate::connection::Connection;
+use crate::sql::connection::Connection;
 use crate::{Conninfo, Error, OperationLimit, Server};
 
 /// The OIDs of two catalogs, and the first OID of an application's objects.

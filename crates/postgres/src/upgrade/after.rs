@@ -11,8 +11,8 @@ use super::checks::column;
 use super::scratch::jobs;
 use super::{UpgradeMarker, limited};
 use crate::archive::run_command;
-use crate::command::Run;
-use crate::connection::literal;
+use crate::process::command::Run;
+use crate::sql::connection::literal;
 use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Maximum time for the archiver to store a segment. After failures, PostgreSQL waits a minute before it tries again.

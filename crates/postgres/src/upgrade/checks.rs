@@ -12,9 +12,10 @@ use super::consequences::Consequence;
 use super::layout::{Layout, require_absent};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::{UpgradePlan, limited};
-use crate::directories::{entries, name};
+use crate::config::files;
+use crate::data::directories::{entries, name};
 use crate::promoting::blocking_sessions;
-use crate::{ControlFile, Error, OperationLimit, Server, Settings, files};
+use crate::{ControlFile, Error, OperationLimit, Server, Settings};
 
 /// The first major version whose pg_upgrade can leave fsync to the caller, and keeps its logs in the new directory.
 const OLDEST_TARGET: u32 = 15;

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::checks::column;
 use super::reports::Warnings;
-use crate::connection::Connection;
+use crate::sql::connection::Connection;
 use crate::{Error, Server};
 
 /// Maximum objects that are named for one cause. The store limits the size of the upgrade's record.

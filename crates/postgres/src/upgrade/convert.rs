@@ -11,9 +11,11 @@ use super::package::{Manifest, PACKAGE};
 use super::prepare::{MIGRATES_LOGICAL_REPLICATION, Source};
 use super::scratch::{Cluster, Sandbox, current_configuration, future_configuration};
 use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, carry, reports};
-use crate::connection::{Connection, literal};
-use crate::directories::{entries, exists, name, remove_tree, sync, sync_parent};
-use crate::{Error, OperationLimit, Server, files, read_only};
+use crate::config::files;
+use crate::data::directories::{entries, exists, name, remove_tree, sync, sync_parent};
+use crate::data::read_only;
+use crate::sql::connection::{Connection, literal};
+use crate::{Error, OperationLimit, Server};
 
 /// The first major version with logical slots that PostgreSQL itself copies to the standbys.
 const FAILOVER_SLOTS: u32 = 17;

@@ -14,10 +14,11 @@ use super::marker::START_OVER;
 use super::package::PACKAGE;
 use super::stage::require_checkpoint;
 use super::{UpgradeMarker, UpgradeStep, limited};
-use crate::directories::{
+use crate::config::files;
+use crate::data::directories::{
     create_directory, entries, exists, is_wal, name, remove_tree, rename, sync,
 };
-use crate::{Error, OperationLimit, Server, StopMode, StopRequest, files};
+use crate::{Error, OperationLimit, Server, StopMode, StopRequest};
 
 /// The subdirectory for the old WAL, if `pg_wal` is a link.
 const OLD_WAL: &str = "before_upgrade";
@@ -210,7 +211,7 @@ mod tests {
     use primacy_model::SystemIdentifier;
 
     use super::*;
-    use crate::directories::SYNCS_LEFT;
+    use crate::data::directories::SYNCS_LEFT;
 
     const OLD_SEGMENT: &str = "000000030000000000000007";
     const NEW_SEGMENT: &str = "000000010000000000000009";

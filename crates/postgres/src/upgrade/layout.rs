@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::Cancellation;
-use crate::directories::{CLUSTER_ENTRIES, entries, exists, mount_within, name, resolve, sync};
+use crate::data::directories::{
+    CLUSTER_ENTRIES, entries, exists, mount_within, name, resolve, sync,
+};
 use crate::{ControlFile, Error};
 
 pub(super) const CONTROL: &str = "global/pg_control";

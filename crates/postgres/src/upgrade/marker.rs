@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::layout::{Layout, require_absent};
 use super::prepare::Source;
-use crate::{Error, Server, files};
+use crate::config::files;
+use crate::{Error, Server};
 
 const FORMAT: u64 = 1;
 

@@ -18,8 +18,9 @@ use walkdir::WalkDir;
 
 use super::Cancellation;
 use super::layout::{Layout, is_number};
-use crate::directories::{CLUSTER_ENTRIES, create_directory, entries, name};
-use crate::{Error, files};
+use crate::Error;
+use crate::config::files;
+use crate::data::directories::{CLUSTER_ENTRIES, create_directory, entries, name};
 
 /// In `DATA.new`, until the exchange.
 pub(super) const PACKAGE: &str = "primacy.upgrade_files";

@@ -9,8 +9,9 @@ use super::carry;
 use super::consequences::Dependents;
 use super::scratch::{Sandbox, end_processes};
 use super::{UpgradeMarker, UpgradePlan, UpgradeStep, limited};
-use crate::directories::remove_tree;
-use crate::{ControlFile, Error, OperationLimit, Server, files};
+use crate::config::files;
+use crate::data::directories::remove_tree;
+use crate::{ControlFile, Error, OperationLimit, Server};
 
 /// The first major version whose logical slots and subscriptions pg_upgrade migrates.
 pub(super) const MIGRATES_LOGICAL_REPLICATION: u32 = 17;

@@ -17,9 +17,9 @@ use super::scratch::{
     Cluster, SESSION_OPTIONS, Sandbox, current_configuration, end_processes, future_configuration,
 };
 use super::{carry, limited};
-use crate::command::Run;
-use crate::connection::literal;
-use crate::directories::{create_directory, name, remove_tree};
+use crate::data::directories::{create_directory, name, remove_tree};
+use crate::process::command::Run;
+use crate::sql::connection::literal;
 use crate::{Error, OperationLimit, Server, Settings};
 
 /// Maximum time to delete the scratch clusters, also after the checks' own deadline.

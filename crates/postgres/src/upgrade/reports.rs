@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 
-use crate::command::Output;
-use crate::directories::name;
+use crate::data::directories::name;
+use crate::process::command::Output;
 use crate::{Error, read_lossy};
 
 /// The directory of the reports, in the new data directory.
@@ -148,7 +148,11 @@ pub(super) fn keep_reports(new: &Path, logs: &Path) -> std::io::Result<()> {
             .recursive(true)
             .mode(0o700)
             .create(logs)?;
-        crate::replace_file::replace(&logs.join(name(&report)), &std::fs::read(&report)?, 0o600)?;
+        crate::config::replace_file::replace(
+            &logs.join(name(&report)),
+            &std::fs::read(&report)?,
+            0o600,
+        )?;
     }
     Ok(())
 }

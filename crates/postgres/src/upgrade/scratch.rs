@@ -16,12 +16,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::limited;
 use super::reports::{Warnings, failure, warnings};
-use crate::command::{Output, Run};
-use crate::connection::Connection;
-use crate::recovery::quote;
-use crate::{
-    CommandError, Conninfo, Credentials, Error, OperationLimit, Server, Settings, postmaster,
-};
+use crate::config::recovery::quote;
+use crate::process::command::{Output, Run};
+use crate::process::postmaster;
+use crate::sql::connection::Connection;
+use crate::{CommandError, Conninfo, Credentials, Error, OperationLimit, Server, Settings};
 
 /// The environment variable whose value is the directory for which a process works.
 const OWNER_VARIABLE: &str = "PRIMACY_UPGRADE_DIRECTORY";

@@ -13,7 +13,7 @@ use super::marker::START_OVER;
 use super::package::{self, Manifest, PACKAGE};
 use super::undo::remove_new_directories;
 use super::{UpgradeConversion, UpgradeMarker, UpgradePlan, UpgradeStep, limited};
-use crate::directories::{create_directory, exists, remove_tree};
+use crate::data::directories::{create_directory, exists, remove_tree};
 use crate::{Error, OperationLimit, Server};
 
 /// Time between checks of the replay position. No member accepts writes meanwhile.

@@ -7,8 +7,10 @@ use super::package::PACKAGE;
 use super::reports::keep_reports;
 use super::scratch::end_processes;
 use super::{UpgradeMarker, UpgradeStep};
-use crate::directories::{exists, remove_tree, rename};
-use crate::{Error, OperationLimit, Server, files, postmaster};
+use crate::config::files;
+use crate::data::directories::{exists, remove_tree, rename};
+use crate::process::postmaster;
+use crate::{Error, OperationLimit, Server};
 
 impl Server {
     /// Ends pg_upgrade and its servers, lets the old version start again, and deletes the new directories and the marker. The member's own

@@ -7,7 +7,7 @@ use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use super::{last_valid, segment_name};
-use crate::divergence::LocalPosition;
+use crate::wal::divergence::LocalPosition;
 use crate::{Error, Server};
 
 /// The position up to which a standby can replay without another server.

@@ -3,7 +3,7 @@
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use crate::conninfo::Conninfo;
+use crate::sql::conninfo::Conninfo;
 use crate::{Error, Server, WalsenderClient};
 
 impl Server {

@@ -4,8 +4,9 @@ use std::fs;
 
 use super::{Places, WAL};
 use crate::backup::copy::settings_in;
-use crate::directories::{entries, exists, name};
-use crate::{Error, files, is_recovery_guc, replace_file};
+use crate::config::files;
+use crate::data::directories::{entries, exists, name};
+use crate::{Error, is_recovery_guc, replace_file};
 
 /// The agent writes `postgresql.conf` itself.
 const CONFIGURATION: [&str; 4] = [

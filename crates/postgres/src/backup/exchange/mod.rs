@@ -20,12 +20,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, access};
 
 use super::RestoredCopy;
-use crate::directories::{
+use crate::Error;
+use crate::config::files;
+use crate::data::directories::{
     CLUSTER_ENTRIES, create_directory, entries, exists, mount_points, name, rename, resolve, sync,
     sync_parent,
 };
-use crate::wipe::restrict_mode;
-use crate::{Error, files};
+use crate::data::wipe::restrict_mode;
 
 const GLOBAL: &str = "global";
 const WAL: &str = "pg_wal";

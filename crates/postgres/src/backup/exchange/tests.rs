@@ -6,7 +6,7 @@ use primacy_model::DataDirectory;
 use tempfile::TempDir;
 
 use super::*;
-use crate::directories::SYNCS_LEFT;
+use crate::data::directories::SYNCS_LEFT;
 
 const FORMER: [&str; 6] = [
     "global/pg_control",
@@ -108,7 +108,7 @@ impl Host {
     /// An agent finds either a whole cluster, or files that it never touches.
     fn assert_safe(&self) {
         let found = self.places.observe().unwrap();
-        let seen = crate::observe::data_directory(&self.places.data);
+        let seen = crate::health::observe::data_directory(&self.places.data);
         match found.data {
             Data::Vacant => assert!(matches!(seen, DataDirectory::Foreign(_)), "{seen:?}"),
             Data::AtTarget => assert!(self.has(&COPY, "copy"), "{found:?}"),

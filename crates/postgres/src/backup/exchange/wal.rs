@@ -7,8 +7,9 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::directories::{create_directory, entries, exists, is_wal, name, rename, sync};
-use crate::{Error, files};
+use crate::Error;
+use crate::config::files;
+use crate::data::directories::{create_directory, entries, exists, is_wal, name, rename, sync};
 
 const INCOMPLETE: &str = "primacy.incomplete";
 

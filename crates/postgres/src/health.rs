@@ -1,0 +1,8 @@
+//! Observations, probes, and trials of the running server.
+
+pub(crate) mod observe;
+pub(crate) mod probe;
+pub(crate) mod profile;
+pub(crate) mod survey;
+pub(crate) mod trials;
+pub(crate) mod writes;

@@ -1,0 +1,631 @@
+//! Stops the server.
+//!
+//! A fast shutdown waits for other programs, which may never respond. This is what ends each wait:
+//!
+//! | The shutdown waits for | It ends |
+//! |---|---|
+//! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`]. A checkpoint is also given up if a disk hangs |
+//! | client backends, the shutdown checkpoint | after the request's timeout, or when they stand still ([`hang`]). The HA loop cancels a demotion if the postmaster hangs |
+//! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
+//! | a physical consumer that does not read | within a second if no successor depends on it ([`standbys`]), or if its host was lost before the stop. Otherwise after PostgreSQL's `wal_sender_timeout` |
+//! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
+//! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
+//! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
+
+mod hang;
+mod standbys;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use self::hang::HangWatch;
+use crate::process::postmaster;
+use crate::replication::standbys::retransmits;
+use crate::sql::session;
+use crate::{Error, OperationLimit, Server};
+
+/// Maximum time for a short step of the stop, such as reading files.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to read facts that the stop does not depend on.
+const REMEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for the checkpoints before the signal, if the request has no timeout. The shutdown checkpoint writes the rest.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum time for the `before_stop` hook, if the request has no timeout.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum time to list the walsenders, and meanwhile to make the server keep its WAL. A server that does not respond must still be
+/// stopped soon.
+const SENDERS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time for logical consumers to confirm the end of the WAL. No member accepts writes meanwhile, and a consumer that is caught up
+/// needs milliseconds.
+const CONSUMER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retransmissions in a row after which a consumer's host counts as lost. They take at least 6 s, so a candidate that has just responded
+/// keeps its connection.
+const LOST_HOST_RETRANSMISSIONS: u32 = 5;
+/// Maximum time without progress after the shutdown checkpoint. It is the default of `wal_sender_timeout`, so a standby that PostgreSQL
+/// would wait for gets the end of the WAL.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two looks at the processes that delay a shutdown.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
+const IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same after a hang. The postmaster would wait in vain for a child that is blocked on a disk.
+const HUNG_IMMEDIATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time after SIGKILL at which the agent checks whether the postmaster is blocked in the kernel.
+const BLOCKED_CHECK_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for a killed postmaster to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for the postmaster to announce its shutdown in its file. After that, a login tests it.
+const SIGNAL_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Time between checks for client backends.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time between reads of the control file. In a switchover, no member accepts writes meanwhile.
+const CONTROL_FILE_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum duration of a checkpoint that is not repeated. Clients change few pages in this time.
+const SHORT_CHECKPOINT: Duration = Duration::from_millis(200);
+
+/// PostgreSQL's shutdown modes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopMode {
+    /// Waits for clients to leave.
+    Smart,
+    /// Ends sessions, writes the shutdown checkpoint.
+    Fast,
+    /// Ends at once; crash recovery at the next start.
+    Immediate,
+}
+
+#[derive(Clone, Debug)]
+pub struct StopRequest {
+    /// Mode to begin with.
+    pub mode: StopMode,
+    /// CHECKPOINT before the signal, so that the shutdown checkpoint is short.
+    pub checkpoint: bool,
+    /// Maximum time per mode before escalating to immediate, then to SIGKILL. With `None`, client backends and the shutdown checkpoint
+    /// have no limit; drop the future to stop waiting.
+    pub timeout: Option<Duration>,
+    /// Receives progress events. The channel needs a capacity of three: if it is full, events are dropped rather than delay the stop.
+    pub events: Option<mpsc::Sender<StopEvent>>,
+}
+
+/// The waits that a fast shutdown may give up. By default, it gives up none of them.
+#[derive(Clone, Debug, Default)]
+pub struct StopPolicy {
+    /// Maximum time without progress before the shutdown checkpoint. With zero, there is no limit.
+    pub hang_timeout: Duration,
+    pub successors: Successors,
+}
+
+/// The server that continues the WAL after a shutdown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Successors {
+    /// Any consumer may need all WAL.
+    #[default]
+    Unknown,
+    Itself,
+    /// One of the standbys with these application names.
+    OneOf(Vec<String>),
+}
+
+/// A stage of the shutdown. Each is reported at most once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopEvent {
+    /// No client backend is left, so no more commits can be acknowledged.
+    NoBackends,
+    /// The control file says "shut down". The postmaster may still live, archiving or sending WAL.
+    CheckpointWritten {
+        checkpoint_lsn: Lsn,
+        /// The position that a replica must have: the checkpoint, or the WAL switch record before it.
+        /// `None` when it could not be found out.
+        previous_lsn: Option<Lsn>,
+        timeline: Option<Timeline>,
+    },
+    /// No process is left.
+    Stopped,
+}
+
+/// The result of a stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stopped {
+    /// The server had a postmaster when the stop began.
+    pub was_running: bool,
+    /// The mode that stopped the server. `None` if it was killed or was not running.
+    pub mode: Option<StopMode>,
+}
+
+/// The walsenders by process ID.
+type Senders = BTreeMap<i32, Sender>;
+
+struct Sender {
+    application: String,
+    /// A description of the consumer, if it is a logical one.
+    logical: Option<String>,
+    /// More WAL was unsent than a Unix socket holds.
+    is_behind: bool,
+}
+
+impl StopMode {
+    fn signal(self) -> Signal {
+        match self {
+            StopMode::Smart => Signal::TERM,
+            StopMode::Fast => Signal::INT,
+            StopMode::Immediate => Signal::QUIT,
+        }
+    }
+}
+
+impl Server {
+    /// Runs `before_stop` and stops the server. On success, all processes have exited, or are killed but blocked in the kernel and can
+    /// never acknowledge a commit.
+    ///
+    /// Cancel safety: dropping the future does not undo a shutdown that has begun.
+    pub async fn stop(&self, request: StopRequest) -> Result<Stopped, Error> {
+        self.stop_announced(request, &StopPolicy::default(), async {})
+            .await
+    }
+
+    /// Like [`Server::stop`], but awaits `announcement` after the checkpoint and `before_stop`, just before a running server is signaled.
+    /// `announcement` needs its own timeout.
+    pub async fn stop_announced(
+        &self,
+        request: StopRequest,
+        policy: &StopPolicy,
+        announcement: impl Future<Output = ()>,
+    ) -> Result<Stopped, Error> {
+        let mut events = Events {
+            sender: request.events.clone(),
+            no_backends: false,
+            checkpoint: Arc::default(),
+        };
+        let has_checkpoint = Arc::clone(&events.checkpoint);
+        let prepare = Instant::now() + STEP_TIMEOUT;
+        let identity = match self.process(prepare).await? {
+            Process::Running(identity) => {
+                if request.checkpoint {
+                    // The agent may not have started this server, and the next start may need its settings.
+                    self.remember_working_settings(Instant::now() + REMEMBER_TIMEOUT)
+                        .await;
+                }
+                identity
+            }
+            Process::Absent => {
+                self.kill_leftovers(prepare).await?;
+                events.no_backends();
+                events.send(StopEvent::Stopped);
+                return Ok(Stopped {
+                    was_running: false,
+                    mode: None,
+                });
+            }
+            Process::Dying(_) => {
+                events.no_backends();
+                events.send(StopEvent::Stopped);
+                return Ok(Stopped {
+                    was_running: true,
+                    mode: None,
+                });
+            }
+            Process::SingleUser(identity) => {
+                return Err(Error::NotPossible(format!(
+                    "a single-user backend (process {}) holds the data directory; it is left to finish",
+                    identity.pid
+                )));
+            }
+        };
+        let watch = HangWatch::new(self, identity, policy);
+        self.before_signal(&request, &watch).await;
+        announcement.await;
+        let senders = match request.mode {
+            StopMode::Fast => {
+                let keeping = self.begin_keeping_wal(Instant::now() + SENDERS_TIMEOUT);
+                let (senders, kept) = tokio::join!(self.senders(), keeping);
+                if let Err(error) = kept {
+                    tracing::warn!(
+                        "the shutdown checkpoint may remove WAL that pg_rewind needs: {error}"
+                    );
+                }
+                Some(senders)
+            }
+            StopMode::Smart | StopMode::Immediate => None,
+        };
+        // Our own session would keep a smart shutdown waiting.
+        self.close_session(Instant::now() + STEP_TIMEOUT).await;
+        self.signal(identity, request.mode.signal())?;
+        let deadline = match (request.mode, request.timeout) {
+            (StopMode::Immediate, timeout) => {
+                Some(Instant::now() + timeout.unwrap_or(IMMEDIATE_TIMEOUT))
+            }
+            (_, timeout) => timeout.map(|timeout| Instant::now() + timeout),
+        };
+        let mut mode = Some(request.mode);
+        let stalled = async {
+            let Some(senders) = &senders else {
+                return std::future::pending().await;
+            };
+            // The shutdown checkpoint needs the rest of the time.
+            let patience = request.timeout.map_or(Duration::MAX, |timeout| timeout / 2);
+            let checkpoint = async {
+                sleep(CONSUMER_TIMEOUT.min(patience)).await;
+                self.end_consumers(identity, senders).await;
+            };
+            tokio::select! {
+                () = checkpoint => self.until_stalled(identity).await,
+                () = watch.until_shutdown_hangs() => return Some(HUNG_IMMEDIATE_TIMEOUT),
+            }
+            request.timeout
+        };
+        let end_senders = async {
+            let lost = lost_consumers(senders.as_ref()).await;
+            // The exit of a lost successor's walsender must not count as its confirmation.
+            let others = Vec::from_iter(senders.iter().flatten().filter(|it| !lost.contains(it.0)));
+            let unneeded = standbys::end_unneeded(others, &policy.successors, &has_checkpoint);
+            tokio::select! {
+                never = self.end_lost_consumers(identity, &lost) => never,
+                never = unneeded => never,
+            }
+        };
+        let (has_ended, timeout) = tokio::select! {
+            has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => (has_ended, request.timeout),
+            timeout = stalled => (false, timeout),
+            never = end_senders => match never {},
+        };
+        if !has_ended {
+            mode = self.escalate(identity, request.mode, timeout).await?;
+        }
+        // A postmaster that was killed may leave backends.
+        match self.kill_leftovers(Instant::now() + STEP_TIMEOUT).await {
+            // The backends were killed with the postmaster. Only the check timed out, because the disk hangs.
+            Err(error @ Error::Deadline { .. }) if mode.is_none() => tracing::warn!("{error}"),
+            // Whatever the unreadable postmaster.pid says, the postmaster has ended.
+            Err(Error::File { .. }) => {
+                let kill = |data_dir: &Path| Ok(postmaster::kill_leftovers(data_dir));
+                self.in_data_dir(
+                    "killing leftover backends",
+                    Instant::now() + STEP_TIMEOUT,
+                    kill,
+                )
+                .await?;
+            }
+            result => drop(result?),
+        }
+        events.no_backends();
+        if mode == Some(StopMode::Fast) || mode == Some(StopMode::Smart) {
+            self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, &mut events)
+                .await;
+        }
+        if request.mode == StopMode::Fast && mode.is_some() {
+            self.log_unfinished_work(identity).await;
+        }
+        if let Err(error) = self.end_keeping_wal(Instant::now() + STEP_TIMEOUT).await {
+            tracing::warn!(
+                "the configuration file keeps all WAL until the agent starts PostgreSQL again: {error}"
+            );
+        }
+        events.send(StopEvent::Stopped);
+        Ok(Stopped {
+            was_running: true,
+            mode,
+        })
+    }
+
+    /// Lists the walsenders while the server still accepts queries. Their process titles do not show reliably which ones are logical.
+    async fn senders(&self) -> Senders {
+        let sql = "SELECT pid, CASE WHEN a.datid IS NOT NULL THEN \
+                   coalesce('slot ' || slot_name, 'application ' || application_name) END, application_name, \
+                   (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() - sent_lsn > 262144 END \
+                    FROM pg_catalog.pg_stat_replication r WHERE r.pid = a.pid) \
+                   FROM pg_catalog.pg_stat_activity a LEFT JOIN pg_catalog.pg_replication_slots ON active_pid = pid \
+                   WHERE backend_type = 'walsender'";
+        let rows = self.query(sql, Instant::now() + SENDERS_TIMEOUT).await;
+        let rows = rows.unwrap_or_default();
+        rows.iter()
+            .filter_map(|row| {
+                let sender = Sender {
+                    logical: row.get(1).map(str::to_owned),
+                    application: row.get(2).unwrap_or_default().to_owned(),
+                    is_behind: row.get(3) == Some("t"),
+                };
+                Some((row.get(0)?.parse().ok()?, sender))
+            })
+            .collect()
+    }
+
+    /// Terminates the walsenders whose hosts were lost before the stop. With a full socket, they would delay the shutdown checkpoint.
+    async fn end_lost_consumers(&self, identity: PostmasterIdentity, lost: &[i32]) -> Infallible {
+        if lost.is_empty() {
+            return std::future::pending().await;
+        }
+        tracing::info!("the shutdown does not wait for standbys whose hosts are lost");
+        // A walsender that blocks on its last message needs another signal.
+        loop {
+            let children = postmaster::children(identity.pid, &self.settings());
+            for (process, _) in children.into_iter().filter(|it| lost.contains(&it.0.pid)) {
+                let _ = postmaster::signal(process, Signal::TERM);
+            }
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    }
+
+    /// Terminates the logical walsenders, and returns when the shutdown checkpoint is written. PostgreSQL writes it only after each logical
+    /// consumer has confirmed all WAL, which some never do. Their slots keep the unconfirmed changes.
+    async fn end_consumers(&self, identity: PostmasterIdentity, senders: &Senders) {
+        let mut logged = Vec::new();
+        loop {
+            let control = self.control_file(Instant::now() + STEP_TIMEOUT).await;
+            if control.is_ok_and(|control| {
+                matches!(
+                    control.data.state,
+                    ControlState::ShutDown | ControlState::ShutDownInRecovery
+                )
+            }) {
+                return;
+            }
+            for (process, title) in postmaster::children(identity.pid, &self.settings()) {
+                let consumer = match senders.get(&process.pid) {
+                    _ if !title.starts_with("walsender ") => None,
+                    Some(known) => known.logical.as_ref(),
+                    // A physical walsender changes this title when it sends WAL.
+                    None => title.ends_with(" START_REPLICATION").then_some(&title),
+                };
+                let Some(consumer) = consumer else {
+                    continue;
+                };
+                if !logged.contains(&process) {
+                    logged.push(process);
+                    tracing::warn!(
+                        "a logical consumer ({consumer}) delays the shutdown, because it has not confirmed all WAL: terminating its \
+                         walsender. The slot keeps the unconfirmed changes"
+                    );
+                }
+                // If the consumer does not read, the walsender blocks on its last message, and needs another signal.
+                if let Err(error) = postmaster::signal(process, Signal::TERM) {
+                    tracing::warn!("cannot terminate walsender {}: {error}", process.pid);
+                }
+            }
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    }
+
+    /// Returns when the remaining processes make no progress. Their titles name the file that they archive or the WAL that they have sent.
+    async fn until_stalled(&self, identity: PostmasterIdentity) {
+        let titles = || -> Vec<String> {
+            let children = postmaster::children(identity.pid, &self.settings());
+            children.into_iter().map(|(_, title)| title).collect()
+        };
+        let (mut seen, mut since) = (titles(), Instant::now());
+        while since.elapsed() < STALL_TIMEOUT {
+            sleep(PROGRESS_INTERVAL).await;
+            let current = titles();
+            if current != seen {
+                (seen, since) = (current, Instant::now());
+            }
+        }
+        tracing::warn!(
+            "PostgreSQL has written its shutdown checkpoint, and has waited {} s for these processes: {}",
+            STALL_TIMEOUT.as_secs(),
+            seen.join(", ")
+        );
+    }
+
+    /// Logs what a fast shutdown has left undone.
+    async fn log_unfinished_work(&self, identity: PostmasterIdentity) {
+        let deadline = Instant::now() + REMEMBER_TIMEOUT;
+        if !self.exited_by_itself(identity, deadline).await {
+            tracing::warn!(
+                "PostgreSQL was killed before its shutdown had ended. The fence does that when the last leader lease expires"
+            );
+        }
+        let control = self.control_file(deadline).await;
+        if control.is_ok_and(|control| control.data.state.is_a_primarys())
+            && let Ok(count @ 1..) = self.count_unarchived_wal(deadline).await
+        {
+            tracing::warn!(
+                "PostgreSQL has stopped while {count} WAL files wait for the archive. They are archived after the agent has started it again"
+            );
+        }
+    }
+
+    /// Runs checkpoints while clients can still write. Each leaves the pages that they have changed meanwhile, so it is repeated for as
+    /// long as that halves its duration.
+    pub async fn shorten_shutdown_checkpoint(&self, deadline: Instant) -> Result<(), Error> {
+        let mut previous = Duration::MAX;
+        loop {
+            let began = Instant::now();
+            self.checkpoint(deadline).await?;
+            let took = began.elapsed();
+            if took <= SHORT_CHECKPOINT || took > previous / 2 || Instant::now() + took > deadline {
+                return Ok(());
+            }
+            previous = took;
+        }
+    }
+
+    async fn before_signal(&self, request: &StopRequest, watch: &HangWatch<'_>) {
+        if request.checkpoint {
+            let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
+            let result = tokio::select! {
+                result = self.shorten_shutdown_checkpoint(deadline) => result,
+                () = watch.until_checkpoint_hangs() => Err(Error::NotPossible("a disk does not respond".into())),
+            };
+            if let Err(error) = result {
+                tracing::warn!("no checkpoint before the stop: {error}");
+            }
+        }
+        let Some(hook) = self.settings().before_stop.clone() else {
+            return;
+        };
+        let server = self.clone();
+        let until =
+            OperationLimit::deadline(Instant::now() + request.timeout.unwrap_or(HOOK_TIMEOUT));
+        let run = async move {
+            if let Err(error) = server.run_hook(&hook, until).await {
+                tracing::warn!("before_stop: {error}");
+            }
+        };
+        if request.mode == StopMode::Immediate {
+            // The hook must not delay the stop of a server that may no longer accept writes.
+            tokio::spawn(run);
+        } else {
+            run.await;
+        }
+    }
+
+    /// Waits for the shutdown and reports its stages. Returns whether it finished in time.
+    async fn wait_for_shutdown(
+        &self,
+        identity: PostmasterIdentity,
+        mode: StopMode,
+        deadline: Option<Instant>,
+        events: &mut Events,
+    ) -> bool {
+        let follow = async {
+            if mode != StopMode::Immediate {
+                self.until_no_backends(identity).await;
+                events.no_backends();
+                while events.sender.is_some() && !events.checkpoint.load(Ordering::Relaxed) {
+                    self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, events)
+                        .await;
+                    sleep(CONTROL_FILE_INTERVAL).await;
+                }
+            }
+            std::future::pending::<()>().await;
+        };
+        let ended = async {
+            tokio::select! {
+                () = postmaster::postmaster_death(identity) => {}
+                () = follow => {}
+            }
+        };
+        match deadline {
+            Some(deadline) => timeout_at(deadline, ended).await.is_ok(),
+            None => {
+                ended.await;
+                true
+            }
+        }
+    }
+
+    /// Waits until the postmaster refuses connections and no client backend is left.
+    async fn until_no_backends(&self, identity: PostmasterIdentity) {
+        let settings = self.settings();
+        let quiet_until = Instant::now() + SIGNAL_TIMEOUT;
+        while !self.has_announced_refusal(quiet_until).await {
+            if Instant::now() > quiet_until
+                && session::readiness(&settings, Instant::now() + STEP_TIMEOUT).await
+                    != Readiness::Accepting
+            {
+                break;
+            }
+            sleep(CONTROL_FILE_INTERVAL).await;
+        }
+        while !postmaster::client_backends(identity.pid, &settings).is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn look_for_checkpoint(&self, deadline: Instant, events: &mut Events) {
+        if events.checkpoint.load(Ordering::Relaxed) || events.sender.is_none() {
+            return;
+        }
+        let Ok(control) = self.control_file(deadline).await else {
+            return;
+        };
+        if control.data.state != ControlState::ShutDown {
+            return;
+        }
+        let checkpoint_lsn = control.data.checkpoint_lsn;
+        let timeline = control.data.checkpoint_timeline;
+        let previous_lsn = match timeline {
+            Some(timeline) => {
+                self.position_before_checkpoint(checkpoint_lsn, timeline, deadline)
+                    .await
+            }
+            None => None,
+        };
+        events.checkpoint.store(true, Ordering::Relaxed);
+        events.send(StopEvent::CheckpointWritten {
+            checkpoint_lsn,
+            previous_lsn,
+            timeline,
+        });
+    }
+
+    /// Escalates to an immediate shutdown, then to SIGKILL. Returns the mode that worked, or `None` for SIGKILL.
+    async fn escalate(
+        &self,
+        identity: PostmasterIdentity,
+        mode: StopMode,
+        timeout: Option<Duration>,
+    ) -> Result<Option<StopMode>, Error> {
+        let limit = timeout.unwrap_or(IMMEDIATE_TIMEOUT);
+        if mode != StopMode::Immediate {
+            tracing::warn!("PostgreSQL did not stop in time; stopping it with mode immediate");
+            self.signal(identity, StopMode::Immediate.signal())?;
+            let gone = postmaster::postmaster_death(identity);
+            if timeout_at(Instant::now() + limit, gone).await.is_ok() {
+                return Ok(Some(StopMode::Immediate));
+            }
+        }
+        tracing::warn!("PostgreSQL did not stop in time; killing it");
+        postmaster::kill_now(identity)
+            .map_err(|error| Error::NotPossible(format!("cannot kill the postmaster: {error}")))?;
+        let gone = || postmaster::postmaster_death(identity);
+        if timeout_at(Instant::now() + BLOCKED_CHECK_DELAY, gone())
+            .await
+            .is_ok()
+        {
+            return Ok(None);
+        }
+        if postmaster::is_killed_but_blocked(identity) {
+            tracing::warn!(
+                "postmaster {} was killed but is blocked on disk I/O",
+                identity.pid
+            );
+            return Ok(None);
+        }
+        match timeout_at(Instant::now() + KILL_TIMEOUT, gone()).await {
+            Ok(()) => Ok(None),
+            Err(_) => Err(Error::deadline(format!(
+                "the end of the killed postmaster {}",
+                identity.pid
+            ))),
+        }
+    }
+}
+
+async fn lost_consumers(senders: Option<&Senders>) -> Vec<i32> {
+    let pids = Vec::from_iter(senders.into_iter().flat_map(Senders::keys).copied());
+    let is_lost = |pid: &i32| retransmits(*pid, LOST_HOST_RETRANSMISSIONS) == Some(true);
+    let search =
+        tokio::task::spawn_blocking(move || Vec::from_iter(pids.into_iter().filter(is_lost)));
+    search.await.unwrap_or_default()
+}
+
+struct Events {
+    sender: Option<mpsc::Sender<StopEvent>>,
+    no_backends: bool,
+    checkpoint: Arc<AtomicBool>,
+}
+
+impl Events {
+    fn no_backends(&mut self) {
+        if !std::mem::replace(&mut self.no_backends, true) {
+            self.send(StopEvent::NoBackends);
+        }
+    }
+
+    fn send(&self, event: StopEvent) {
+        if let Some(sender) = &self.sender {
+            let _ = sender.try_send(event);
+        }
+    }
+}

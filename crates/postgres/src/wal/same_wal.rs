@@ -1,0 +1,180 @@
+//! Compares the local WAL with a primary's by content.
+//!
+//! Two members that are promoted independently at the same position get the same timeline number and identical history files. Only their
+//! WAL differs, starting with the record that contains the promotion time. A standby that continues from the wrong WAL stops at an invalid
+//! record at best.
+
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
+use std::ops::RangeInclusive;
+
+use primacy_model::{Lsn, Timeline};
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+
+use crate::sql::connection::Connection;
+use crate::wal::divergence::LocalPosition;
+use crate::wal::{ValidWal, segment_name};
+use crate::{Error, Server};
+
+/// Maximum number of bytes compared before the position.
+const MAX_COMPARED_BYTES: u64 = 16 << 20;
+
+impl Server {
+    /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any timeline from
+    /// the local one to its own. Returns `None` if either server lacks the segment.
+    ///
+    /// The WAL of a stopped server may end before the position: pg_rewind copies WAL while the source keeps writing, and then requires
+    /// recovery to reach the source's final position. In that case only the existing WAL is compared.
+    pub(crate) async fn has_same_wal(
+        &self,
+        local: LocalPosition,
+        primary: &Connection,
+        primary_timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<bool>, Error> {
+        let size =
+            "SELECT pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size'))";
+        let size = primary.value(size, deadline).await?;
+        let size = size.and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+        let mut end = local.lsn;
+        loop {
+            let Some(part) = Part::before(end, size) else {
+                return Ok(None);
+            };
+            let Some(mine) = self.local_digest(part, local.timeline, deadline).await? else {
+                return Ok(None);
+            };
+            let timelines = local.timeline.0..=primary_timeline.0;
+            let Some(theirs) = primary_digest(primary, part, timelines, deadline).await? else {
+                return Ok(None);
+            };
+            if theirs == mine {
+                return Ok(Some(true));
+            }
+            let begin = Lsn(end.0 - part.length);
+            let valid = self.valid_wal(begin, end, local.timeline, deadline);
+            match valid.await? {
+                // A standby replays a switch before the padding arrives. If the primary is lost then, old bytes stay in its place.
+                ValidWal::All => match self
+                    .padding_start(begin, end, local.timeline, deadline)
+                    .await?
+                {
+                    Some(padding) if padding < end => end = padding,
+                    _ => return Ok(Some(false)),
+                },
+                ValidWal::UpTo(valid) if begin < valid && valid < end => end = valid,
+                ValidWal::UpTo(_) | ValidWal::Nothing => return Ok(None),
+            }
+        }
+    }
+
+    /// SHA-256 of a part of the local WAL, in hexadecimal; `None` without the segment.
+    async fn local_digest(
+        &self,
+        part: Part,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<String>, Error> {
+        let path = self
+            .settings()
+            .data_dir
+            .join("pg_wal")
+            .join(part.file(timeline));
+        self.disk("reading the last WAL segment", deadline, move || {
+            let digest = |mut file: File| -> std::io::Result<String> {
+                file.seek(SeekFrom::Start(part.offset))?;
+                let mut hasher = Sha256::new();
+                std::io::copy(&mut file.take(part.length), &mut hasher)?;
+                let hex = hasher
+                    .finalize()
+                    .iter()
+                    .map(|byte| format!("{byte:02x}"))
+                    .collect();
+                Ok(hex)
+            };
+            match File::open(&path).and_then(digest) {
+                Ok(digest) => Ok(Some(digest)),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+                Err(source) => Err(Error::file("read", path)(source)),
+            }
+        })
+        .await
+    }
+}
+
+/// As [`Server::local_digest`], of the primary's WAL, under the first of these timelines that has the segment.
+async fn primary_digest(
+    primary: &Connection,
+    part: Part,
+    timelines: RangeInclusive<u32>,
+    deadline: Instant,
+) -> Result<Option<String>, Error> {
+    for timeline in timelines {
+        let sql = format!(
+            "SELECT pg_catalog.encode(pg_catalog.sha256(pg_catalog.pg_read_binary_file('pg_wal/{}', {}, {}, true)), 'hex')",
+            part.file(Timeline(timeline)),
+            part.offset,
+            part.length
+        );
+        if let Some(digest) = primary.value(&sql, deadline).await? {
+            return Ok(Some(digest));
+        }
+    }
+    Ok(None)
+}
+
+/// A part of a WAL segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Part {
+    /// The last byte.
+    last: Lsn,
+    segment_size: u64,
+    offset: u64,
+    length: u64,
+}
+
+impl Part {
+    /// Returns the part that ends at this position. It never crosses a segment boundary.
+    fn before(position: Lsn, segment_size: u64) -> Option<Part> {
+        let last = position.0.checked_sub(1)?;
+        let end = last.checked_rem(segment_size)? + 1;
+        let length = end.min(MAX_COMPARED_BYTES);
+        Some(Part {
+            last: Lsn(last),
+            segment_size,
+            offset: end - length,
+            length,
+        })
+    }
+
+    /// The file's name on that timeline.
+    fn file(&self, timeline: Timeline) -> String {
+        let segment = segment_name(self.last, self.segment_size);
+        format!("{:08X}{segment}", timeline.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_part_before_a_position() {
+        let part = |lsn, size| Part::before(Lsn(lsn), size).unwrap();
+        let within = part(0x1_0300_0028, 16 << 20);
+        assert_eq!(within.file(Timeline(7)), "000000070000000100000003");
+        assert_eq!((within.offset, within.length), (0, 0x28));
+        let boundary = part(0x300_0000, 16 << 20);
+        assert_eq!(boundary.file(Timeline(1)), "000000010000000000000002");
+        assert_eq!((boundary.offset, boundary.length), (0, 16 << 20));
+        let large = part(0x1_3000_0000, 1 << 30);
+        assert_eq!(large.file(Timeline(1)), "000000010000000100000000");
+        assert_eq!(
+            (large.offset, large.length),
+            (0x2f00_0000, MAX_COMPARED_BYTES)
+        );
+        assert_eq!(Part::before(Lsn(0), 16 << 20), None);
+        assert_eq!(Part::before(Lsn(1), 0), None);
+    }
+}
