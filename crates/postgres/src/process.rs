@@ -7,6 +7,7 @@ pub(crate) mod command;
 pub(crate) mod crash;
 pub(crate) mod crash_recovery;
 pub(crate) mod foreign_start;
+pub(crate) mod isolation;
 pub(crate) mod postmaster;
 pub(crate) mod priority;
 pub(crate) mod server_log;

@@ -4,7 +4,6 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -13,18 +12,16 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_model::Lsn;
 use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
 
 use super::copy::LOG;
 use super::{ReplayEnd, RestorePlan, RestoredCopy, WalFile};
+use crate::process::isolation::PrivateDirectory;
 use crate::{Error, Settings, read_lossy};
 
 /// The command line takes precedence over every file.
 const ISOLATION: &[&str] = &[
-    "listen_addresses=",
     "port=5432",
     "unix_socket_group=",
-    "ssl=off",
     "archive_mode=off",
     "hot_standby=off",
     "max_worker_processes=0",
@@ -37,14 +34,10 @@ const ISOLATION: &[&str] = &[
     "cluster_name=restore",
     // The running server needs the memory.
     "shared_buffers=256MB",
-    "huge_pages=off",
     // The log shows the progress and the result.
-    "logging_collector=off",
-    "log_destination=stderr",
     "log_min_messages=warning",
     "log_error_verbosity=default",
     "log_line_prefix=",
-    "lc_messages=C",
     "log_checkpoints=off",
 ];
 
@@ -59,7 +52,7 @@ pub struct Replay {
     postmaster: Child,
     data: PathBuf,
     /// Only its owner can reach the socket in it. The path of the copy may be too long for one.
-    private: TempDir,
+    private: PrivateDirectory,
     log: BufReader<File>,
     /// Shows the agent that the copy is in use.
     _lock: File,
@@ -86,35 +79,27 @@ impl Replay {
         settings: &Settings,
     ) -> Result<Self, Error> {
         let start = || {
-            let private = tempfile::Builder::new()
-                .prefix("primacy-")
-                .permissions(PermissionsExt::from_mode(0o700))
-                .tempdir_in("/tmp")?;
-            let [hba, ident, pid, log] =
-                ["pg_hba.conf", "pg_ident.conf", "pid", LOG].map(|it| copy.directory.join(it));
-            std::fs::write(&hba, "local all all trust\n")?;
-            std::fs::write(&ident, "")?;
+            let private = PrivateDirectory::new("primacy-")?;
+            let log = copy.directory.join(LOG);
             // A backup lacks the configuration if that is outside the data directory.
             let files = [copy.data().join("postgresql.conf"), settings.config_file()];
             let config = files
                 .into_iter()
                 .find(|it| it.exists())
-                .unwrap_or(ident.clone());
-            let paths = [
-                ("config_file", config),
-                ("data_directory", copy.data()),
-                ("hba_file", hba),
-                ("ident_file", ident),
-                ("external_pid_file", pid),
-                ("unix_socket_directories", private.path().into()),
-            ];
+                .unwrap_or(private.empty_file());
+            let paths = [("config_file", config), ("data_directory", copy.data())];
             let mut command = Command::new(settings.binary("postgres"));
             command
                 .arg("-D")
                 .arg(copy.data())
                 .args(ISOLATION.iter().map(|it| format!("--{it}")));
             command.args(paths.map(|(name, path)| format!("--{name}={}", path.display())));
-            command.args((plan.backup.major < 15).then_some("--stats_temp_directory=pg_stat_tmp"));
+            command.args(
+                private
+                    .settings(plan.backup.major, &[])
+                    .iter()
+                    .map(|it| format!("--{it}")),
+            );
             let prepared = setting(&command, "max_prepared_transactions")
                 .unwrap_or(0)
                 .max(MIN_PREPARED_TRANSACTIONS);

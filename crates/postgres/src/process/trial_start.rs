@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::config::working_settings::set_start_error;
 use crate::process::arguments::arguments;
 use crate::process::command::Run;
+use crate::process::isolation::{PrivateDirectory, READABLE_LOG};
 use crate::{Error, OperationLimit, Server};
 
 /// Parts of the errors that the configuration alone causes.
@@ -97,14 +98,11 @@ impl Server {
             format!("external_pid_file={place}/external.pid"),
         ];
         let log = [
-            "logging_collector=off",
-            "log_destination=stderr",
             "log_line_prefix=",
             "log_min_messages=warning",
             "log_error_verbosity=default",
-            "lc_messages=C",
         ];
-        overrides.extend(log.map(str::to_owned));
+        overrides.extend(READABLE_LOG.into_iter().chain(log).map(str::to_owned));
         if !tests_memory {
             overrides.extend(
                 ["shared_buffers=16MB", "wal_buffers=-1", "huge_pages=off"].map(str::to_owned),
@@ -145,12 +143,8 @@ impl Server {
     }
 }
 
-fn scratch_directory(data_dir: &Path) -> io::Result<tempfile::TempDir> {
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let scratch = tempfile::Builder::new()
-        .prefix("pg-trial-")
-        .permissions(private)
-        .tempdir()?;
+fn scratch_directory(data_dir: &Path) -> io::Result<PrivateDirectory> {
+    let scratch = PrivateDirectory::new("pg-trial-")?;
     for directory in ["global", "pg_dynshmem", "pg_notify", "pg_stat_tmp"] {
         std::fs::create_dir(scratch.path().join(directory))?;
     }

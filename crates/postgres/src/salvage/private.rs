@@ -3,18 +3,17 @@
 //! A standby writes no WAL and prunes nothing. This one has no upstream, no archive, and none of the member's configuration files except
 //! `postgresql.auto.conf`, which cannot be left out. It loads no library, because their workers may connect to other hosts.
 
-use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, Process};
 use rustix::process::Signal;
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::files;
 use crate::process::arguments::arguments;
 use crate::process::command::{Output, Run};
+use crate::process::isolation::{Override, PrivateDirectory};
 use crate::process::start::CONTROL_MINIMUMS;
 use crate::process::{postmaster, stale_lock};
 use crate::sql::connection::{Connection, SessionOptions};
@@ -29,16 +28,12 @@ pub(crate) const ARGUMENT: &str = "cluster_name=salvage";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts to connect, and between two checks of the replay.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum length of the temporary directory. The path of a socket is limited to 107 bytes.
-const MAX_TEMP_DIR: usize = 70;
 /// SQLSTATE cannot_connect_now.
 const STARTING: &str = "57P03";
 
-/// The settings that `postgresql.auto.conf` must not change, with the first and the last major version that has them.
-const OVERRIDES: [(u32, u32, &str); 23] = [
+/// The settings that `postgresql.auto.conf` must not change.
+const OVERRIDES: &[Override] = &[
     (0, 99, ARGUMENT),
-    (0, 99, "listen_addresses="),
-    (0, 99, "ssl=off"),
     (0, 99, "hot_standby=on"),
     (0, 99, "archive_mode=off"),
     (0, 99, "primary_conninfo="),
@@ -54,19 +49,14 @@ const OVERRIDES: [(u32, u32, &str); 23] = [
     (13, 99, "wal_keep_size=1000000000"),
     (0, 99, "shared_preload_libraries="),
     (0, 99, "shared_buffers=64MB"),
-    (0, 99, "huge_pages=off"),
-    (0, 14, "stats_temp_directory=pg_stat_tmp"),
-    (0, 99, "logging_collector=off"),
-    (0, 99, "log_destination=stderr"),
     (0, 99, "log_min_error_statement=panic"),
-    (0, 99, "lc_messages=C"),
 ];
 
 /// The running server. Dropping the value kills it.
 pub(super) struct PrivateServer {
     server: Server,
     /// Has the socket and the configuration files.
-    directory: TempDir,
+    directory: PrivateDirectory,
     pub(super) major: u32,
     task: AbortOnDropHandle<Result<Output, CommandError>>,
 }
@@ -91,22 +81,18 @@ impl Server {
             }
             let mode = files::data_file_mode(data_dir);
             files::write_if_changed(&data_dir.join("standby.signal"), "", mode)?;
-            Ok((private_directory()?, stale_lock::in_pid_file(data_dir)))
+            let directory = PrivateDirectory::new("pg-salvage-")
+                .map_err(Error::file("create a directory in", std::env::temp_dir()))?;
+            Ok((directory, stale_lock::in_pid_file(data_dir)))
         };
         let (directory, stale) = self
             .in_data_dir("preparing a start", deadline, prepare)
             .await?;
-        let place = directory.path().display();
-        let mut overrides = vec![
-            format!("config_file={place}/empty"),
-            format!("ident_file={place}/empty"),
-            format!("hba_file={place}/hba"),
-            format!("external_pid_file={place}/pid"),
-            format!("unix_socket_directories={place}"),
+        let mut overrides = directory.settings(major, OVERRIDES);
+        overrides.extend([
+            format!("config_file={}", directory.empty_file().display()),
             format!("port={}", settings.port),
-        ];
-        let fixed = OVERRIDES.iter().filter(|it| (it.0..=it.1).contains(&major));
-        overrides.extend(fixed.map(|it| it.2.to_owned()));
+        ]);
         let minimum =
             |&(name, label): &(&str, &str)| Some(format!("{name}={}", control.fields.get(label)?));
         overrides.extend(CONTROL_MINIMUMS.iter().filter_map(minimum));
@@ -219,22 +205,4 @@ impl PrivateServer {
         }
         Ok(())
     }
-}
-
-fn private_directory() -> Result<TempDir, Error> {
-    // PostgreSQL splits the list of socket directories at commas.
-    let is_usable =
-        |it: &str| it.starts_with('/') && it.len() <= MAX_TEMP_DIR && !it.contains([',', '"']);
-    let parent = Some(std::env::temp_dir()).filter(|it| it.to_str().is_some_and(is_usable));
-    let parent = parent.unwrap_or_else(|| "/tmp".into());
-    let create = || {
-        let directory = tempfile::Builder::new()
-            .prefix("pg-salvage-")
-            .permissions(PermissionsExt::from_mode(0o700))
-            .tempdir_in(&parent)?;
-        std::fs::write(directory.path().join("hba"), "local all all trust\n")?;
-        std::fs::write(directory.path().join("empty"), "")?;
-        Ok(directory)
-    };
-    create().map_err(Error::file("create a directory in", &parent))
 }

@@ -5,7 +5,6 @@
 //! it, so all processes carry an environment variable by which a later agent finds them.
 
 use std::ffi::OsStr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use super::limited;
 use super::reports::{Warnings, failure, warnings};
 use crate::config::recovery::quote;
 use crate::process::command::{Output, Run};
+use crate::process::isolation::{Override, PrivateDirectory};
 use crate::process::postmaster;
 use crate::sql::connection::Connection;
 use crate::{CommandError, Conninfo, Credentials, Error, OperationLimit, Server, Settings};
@@ -28,8 +28,6 @@ const OWNER_VARIABLE: &str = "PRIMACY_UPGRADE_DIRECTORY";
 const SCRATCH_ARGUMENT: &str = "cluster_name=pg_upgrade";
 /// Only a part of the socket's name. It is pg_upgrade's default.
 const PORT: u16 = 50432;
-/// Maximum length of the temporary directory. The path of a socket is limited to 107 bytes.
-const MAX_TEMP_DIR: usize = 70;
 /// Time between checks for the start or the end of a process. No member accepts writes meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time for the clean shutdown of a scratch server, which keeps the rows of unlogged tables. It has written little.
@@ -39,11 +37,9 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum parallel jobs. Each uses a connection, and a small `max_connections` must suffice.
 const MAX_JOBS: usize = 8;
 
-/// The settings of all scratch servers, with the first and the last major version that needs them.
-const OVERRIDES: [(u32, u32, &str); 24] = [
+/// The settings of all scratch servers.
+const OVERRIDES: &[Override] = &[
     (0, 99, SCRATCH_ARGUMENT),
-    (0, 99, "listen_addresses="),
-    (0, 99, "ssl=off"),
     // With `archive_mode=off`, the old server could recycle a segment that the archive needs after an undo.
     (0, 99, "archive_command="),
     (15, 99, "archive_library="),
@@ -54,13 +50,8 @@ const OVERRIDES: [(u32, u32, &str); 24] = [
     (13, 99, "max_slot_wal_keep_size=-1"),
     (18, 99, "idle_replication_slot_timeout=0"),
     (0, 99, "shared_buffers=128MB"),
-    (0, 99, "huge_pages=off"),
-    (0, 14, "stats_temp_directory=pg_stat_tmp"),
-    (0, 99, "logging_collector=off"),
-    (0, 99, "log_destination=stderr"),
     (0, 99, "log_statement=none"),
     (0, 99, "log_min_duration_statement=-1"),
-    (0, 99, "lc_messages=C"),
     (0, 99, "statement_timeout=0"),
     (0, 99, "idle_in_transaction_session_timeout=0"),
     (14, 99, "idle_session_timeout=0"),
@@ -121,7 +112,7 @@ fn include(keyword: &str, path: &Path) -> String {
 
 /// A private directory for the socket and the configuration files of scratch servers.
 pub(super) struct Sandbox {
-    directory: tempfile::TempDir,
+    directory: PrivateDirectory,
     owner: PathBuf,
     /// The role with OID 10, which pg_upgrade requires.
     user: String,
@@ -130,26 +121,9 @@ pub(super) struct Sandbox {
 impl Sandbox {
     /// `owner` is the directory by which [`end_processes`] finds the processes.
     pub(super) fn new(owner: &Path, user: &str) -> Result<Self, Error> {
-        // pg_upgrade passes the path through two shells.
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_.-".contains(&byte);
-        let parent = Some(std::env::temp_dir()).filter(|parent| {
-            let bytes = parent.as_os_str().as_encoded_bytes();
-            parent.is_absolute()
-                && bytes.len() <= MAX_TEMP_DIR
-                && bytes.iter().all(|it| is_plain(*it))
-        });
-        let parent = parent.unwrap_or_else(|| "/tmp".into());
-        let create = || {
-            let directory = tempfile::Builder::new()
-                .prefix("pg-upgrade-")
-                .permissions(PermissionsExt::from_mode(0o700))
-                .tempdir_in(&parent)?;
-            std::fs::write(directory.path().join("hba"), "local all all trust\n")?;
-            std::fs::write(directory.path().join("ident"), "")?;
-            Ok(directory)
-        };
         Ok(Sandbox {
-            directory: create().map_err(Error::file("create a directory in", &parent))?,
+            directory: PrivateDirectory::new("pg-upgrade-")
+                .map_err(Error::file("create a directory in", std::env::temp_dir()))?,
             owner: owner.to_owned(),
             user: user.to_owned(),
         })
@@ -175,18 +149,8 @@ impl Sandbox {
         let file = format!("{place}/{}.conf", cluster.major);
         let text = cluster.configuration.clone() + &include("data_directory =", &cluster.directory);
         std::fs::write(&file, text).map_err(Error::file("write", &file))?;
-        let mut settings = vec![
-            format!("config_file={file}"),
-            format!("hba_file={place}/hba"),
-            format!("ident_file={place}/ident"),
-            format!("external_pid_file={place}/pid"),
-            format!("unix_socket_directories={place}"),
-            format!("port={PORT}"),
-        ];
-        let overrides = OVERRIDES.iter();
-        let overrides =
-            overrides.filter(|(first, last, _)| (*first..=*last).contains(&cluster.major));
-        settings.extend(overrides.map(|(.., setting)| (*setting).to_owned()));
+        let mut settings = self.directory.settings(cluster.major, OVERRIDES);
+        settings.extend([format!("config_file={file}"), format!("port={PORT}")]);
         if !cluster.is_original {
             settings.extend(["archive_mode=off", "fsync=off"].map(str::to_owned));
         }
