@@ -34,11 +34,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a primary knows about its standbys.
 #[derive(Clone, Debug, Default)]
 pub struct StandbyWatch {
-    /// Each connection, with the time of its last change.
-    connections: Vec<(StandbyConnection, Moment)>,
+    connections: Vec<Watched>,
     pulses: BTreeMap<MemberName, LastPulse>,
     observed_at: Moment,
     is_busy: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Watched {
+    connection: StandbyConnection,
+    changed_at: Moment,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -113,15 +118,17 @@ impl StandbyWatch {
     /// Records an observation. Returns whether a connection has ended.
     pub fn record(&mut self, connections: Vec<StandbyConnection>, now: Moment) -> bool {
         let before = std::mem::take(&mut self.connections);
-        let previous = |new: &StandbyConnection| before.iter().find(|(old, _)| old.pid == new.pid);
+        let previous =
+            |new: &StandbyConnection| before.iter().find(|old| old.connection.pid == new.pid);
         let has_ended = before
             .iter()
-            .any(|(old, _)| connections.iter().all(|new| new.pid != old.pid));
+            .any(|old| connections.iter().all(|new| new.pid != old.connection.pid));
         // A server that has responded after its agent stopped is on a live host.
         self.pulses.retain(|name, pulse| {
             let is_unchanged = |new: &StandbyConnection| {
-                previous(new).is_some_and(|(old, _)| {
-                    old.flushed == new.flushed && old.last_message == new.last_message
+                previous(new).is_some_and(|old| {
+                    old.connection.flushed == new.flushed
+                        && old.connection.last_message == new.last_message
                 })
             };
             connections.iter().any(|new| {
@@ -134,11 +141,14 @@ impl StandbyWatch {
         for new in connections {
             let old = previous(&new);
             self.is_busy |=
-                new.holds_up_commits || old.is_none_or(|(old, _)| old.flushed != new.flushed);
-            let since = old
-                .filter(|(old, _)| *old == new)
-                .map_or(now, |(_, since)| *since);
-            self.connections.push((new, since));
+                new.holds_up_commits || old.is_none_or(|old| old.connection.flushed != new.flushed);
+            let changed_at = old
+                .filter(|old| old.connection == new)
+                .map_or(now, |old| old.changed_at);
+            self.connections.push(Watched {
+                connection: new,
+                changed_at,
+            });
         }
         has_ended
     }
@@ -151,40 +161,23 @@ impl StandbyWatch {
         now: Moment,
     ) -> Vec<SilentStandby> {
         let timeout = global.standby_silence_timeout;
-        let site = cluster
-            .leader_member()
-            .and_then(|it| it.data.site.as_deref());
-        let member_of = |connection: &StandbyConnection| {
-            let mut members = cluster.members.iter();
-            members.find(|member| {
-                member
-                    .name
-                    .matches_application_name(&connection.application_name)
-            })
-        };
-        let pulses_ended_at = |member: &Member| {
-            let pulse = self.pulses.get(&member.name)?;
-            (now >= pulse.overdue_at).then_some(pulse.received_at)
-        };
         let waiting = self
             .connections
             .iter()
-            .filter(|(it, _)| it.holds_up_commits);
-        let silent = waiting.filter_map(|(connection, changed_at)| {
-            let member = member_of(connection).filter(|_| now.since(*changed_at) >= INTERVAL)?;
-            let has_replacement = self.connections.iter().any(|(other, _)| {
-                other.flushed > connection.flushed
-                    && member_of(other).is_some_and(|other| {
-                        pulses_ended_at(other).is_none()
-                            && (global.synchronous_cross_site)
-                                .admits(site, other.data.site.as_deref())
-                    })
-            });
+            .filter(|it| it.connection.holds_up_commits);
+        let silent = waiting.filter_map(|watched| {
+            let Watched {
+                connection,
+                changed_at,
+            } = watched;
+            let member =
+                member_of(cluster, connection).filter(|_| now.since(*changed_at) >= INTERVAL)?;
+            let has_replacement = self.has_replacement(connection, cluster, global, now);
             // A standby connects again only after it has replayed its WAL, and strict mode would hold commits until then.
             if global.synchronous_mode_strict && !has_replacement && member.data.has_replay_lag {
                 return None;
             }
-            let last_pulse = pulses_ended_at(member);
+            let last_pulse = self.pulses_ended_at(member, now);
             let limit = match (has_replacement, last_pulse) {
                 (true, Some(_)) => timeout.min(LOST_HOST_TIMEOUT),
                 (true, None) => timeout.min(REPLACEMENT_TIMEOUT),
@@ -200,6 +193,37 @@ impl StandbyWatch {
         });
         silent.collect()
     }
+
+    fn pulses_ended_at(&self, member: &Member, now: Moment) -> Option<Moment> {
+        let pulse = self.pulses.get(&member.name)?;
+        (now >= pulse.overdue_at).then_some(pulse.received_at)
+    }
+
+    /// Returns whether a live standby has more WAL, and may be synchronous instead.
+    fn has_replacement(
+        &self,
+        connection: &StandbyConnection,
+        cluster: &Cluster,
+        global: &GlobalConfig,
+        now: Moment,
+    ) -> bool {
+        let site = cluster
+            .leader_member()
+            .and_then(|it| it.data.site.as_deref());
+        self.connections
+            .iter()
+            .filter(|it| it.connection.flushed > connection.flushed)
+            .filter_map(|it| member_of(cluster, &it.connection))
+            .any(|other| {
+                self.pulses_ended_at(other, now).is_none()
+                    && (global.synchronous_cross_site).admits(site, other.data.site.as_deref())
+            })
+    }
+}
+
+fn member_of<'a>(cluster: &'a Cluster, connection: &StandbyConnection) -> Option<&'a Member> {
+    let name = &connection.application_name;
+    (cluster.members.iter()).find(|it| it.name.matches_application_name(name))
 }
 
 #[cfg(test)]
