@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{Failover, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
-use crate::procedures::{shell, switch_over};
+use crate::procedures::shell;
 
 /// Starts two members whose archive is the directory `archive` beside their own.
 async fn with_archive() -> Result<TestCluster> {
@@ -76,7 +76,7 @@ async fn a_foreign_timeline_is_avoided() -> Result<()> {
     })
     .await?;
     // The promotion skips the foreign number, and the former leader follows the new timeline.
-    let leader = switch_over(&cluster).await?;
+    let leader = cluster.switch_over().await?;
     let status = cluster.agents[leader].get("/patroni").await?;
     ensure!(status["timeline"] == 3, "{status}");
     let ledger = TestCluster::collect([writer]).await?;

@@ -48,7 +48,7 @@ async fn new_settings_and_a_logical_slot_survive_a_switchover() -> Result<()> {
     };
     tokio::try_join!(repack, passes)?;
 
-    crate::procedures::switch_over(&cluster).await?;
+    cluster.switch_over().await?;
     let port = cluster.agents[cluster.wait_healthy().await?].postgres_port;
     writer.wait_progress(cluster.timing.failover()).await?;
     let query = "SELECT count(*)::text FROM pg_logical_slot_peek_changes('consumer', NULL, NULL)";

@@ -45,16 +45,6 @@ pub(crate) fn base_backup(cluster: &TestCluster, source: usize, directory: &str)
     )
 }
 
-pub(crate) async fn switch_over(cluster: &TestCluster) -> Result<usize> {
-    let old = cluster.wait_healthy().await?;
-    let candidate = &cluster.agents[cluster.synchronous_standby().await?].name;
-    cluster
-        .control_ok(&["switchover", "--candidate", candidate, "--force"])
-        .await?;
-    cluster.wait_new_leader(old).await?;
-    cluster.wait_healthy().await
-}
-
 /// The new data has another system identifier and begins at timeline 1, whatever the version. The manual deletes only `/initialize`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
@@ -62,8 +52,8 @@ async fn a_major_upgrade_follows_patronis_manual() -> Result<()> {
         .with_short_waits()
         .members(2);
     let mut cluster = builder.start().await?;
-    switch_over(&cluster).await?;
-    let leader = switch_over(&cluster).await?;
+    cluster.switch_over().await?;
+    let leader = cluster.switch_over().await?;
     let (standby, port) = (1 - leader, cluster.agents[leader].postgres_port);
     let tables =
         "CREATE TABLE kept AS SELECT 'row' AS value; CREATE UNLOGGED TABLE cache (i serial)";

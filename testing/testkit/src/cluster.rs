@@ -740,6 +740,16 @@ impl TestCluster {
         .await
     }
 
+    /// Makes the synchronous standby the leader, and returns it when the cluster is healthy again.
+    pub async fn switch_over(&self) -> Result<usize> {
+        let old = self.wait_healthy().await?;
+        let candidate = &self.agents[self.synchronous_standby().await?].name;
+        self.control_ok(&["switchover", "--candidate", candidate, "--force"])
+            .await?;
+        self.wait_new_leader(old).await?;
+        self.wait_healthy().await
+    }
+
     /// Waits until the store lists a synchronous standby, and returns it. There is none while the leader replaces one with another.
     pub async fn synchronous_standby(&self) -> Result<usize> {
         wait_until(

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{ClusterBuilder, StoreKind, TestCluster, sql, wait_until};
 use serde_json::json;
 
-use crate::procedures::{shell, switch_over};
+use crate::procedures::shell;
 
 /// Fails while the file `down` exists, and for a file that the archive already has.
 const ARCHIVE_COMMAND: &str = "mkdir -p ../../archive && test ! -e ../../down && test ! -f ../../archive/%f && cp %p ../../archive/%f";
@@ -262,7 +262,7 @@ async fn without_a_published_position_the_archive_is_searched() -> Result<()> {
         &format!("head -c 1M data/pg_wal/{0} > ../archive/{0}", files[1]),
     )?;
 
-    let new = switch_over(&cluster).await?;
+    let new = cluster.switch_over().await?;
     wait_archived(&cluster, &[files[0].clone(), files[2].clone()]).await?;
     let gap = format!("{0} to {0} are in no archive", files[1]);
     wait_check(&cluster, |report| report.contains(&gap)).await?;

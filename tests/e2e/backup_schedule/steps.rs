@@ -170,7 +170,7 @@ impl Run {
     }
 
     async fn switch_over(&self) -> Result<()> {
-        crate::procedures::switch_over(&self.hosts.cluster).await?;
+        self.hosts.cluster.switch_over().await?;
         Ok(())
     }
 

@@ -175,7 +175,7 @@ mod long {
             .merge_dynamic("postgresql", &json!({"parameters": archive}))
             .start()
             .await?;
-        let leader = crate::procedures::switch_over(&cluster).await?;
+        let leader = cluster.switch_over().await?;
         let writers = writers(&cluster).await?;
         let running = Running::upgrade(&cluster, &[])?;
         wait_until("the problem", 2 * TIMEOUT, async || {

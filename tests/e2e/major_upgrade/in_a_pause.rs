@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{source, target, wait_all_on};
 use crate::pause::{pause, resume};
-use crate::procedures::{shell, switch_over};
+use crate::procedures::shell;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spilo_upgrades_beside_the_agents() -> Result<()> {
@@ -19,7 +19,7 @@ async fn spilo_upgrades_beside_the_agents() -> Result<()> {
         .start()
         .await?;
     // The new data begins at timeline 1, which is behind what the store remembers.
-    let leader = switch_over(&cluster).await?;
+    let leader = cluster.switch_over().await?;
     let (standby, (major, bin)) = (1 - leader, target()?);
     let ledger = TestCluster::collect([cluster.writer().await?]).await?;
 
@@ -72,6 +72,6 @@ async fn spilo_upgrades_beside_the_agents() -> Result<()> {
         "the lead moved"
     );
     resume(&cluster).await?;
-    ensure!(switch_over(&cluster).await? == standby);
+    ensure!(cluster.switch_over().await? == standby);
     cluster.finish(ledger).await
 }

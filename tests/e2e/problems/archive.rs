@@ -7,7 +7,7 @@ use primacy_testkit::sql;
 use serde_json::json;
 
 use super::{execute, members, wait, wait_ended, wait_shown};
-use crate::procedures::{shell, switch_over};
+use crate::procedures::shell;
 
 const COMMAND: &str = "test -e ../../down && exit 255; exit 1";
 
@@ -34,7 +34,7 @@ async fn standbys_stream_without_an_archive_that_would_end_them() -> Result<()> 
     .await?;
     execute(&cluster, first, &["CREATE TABLE confirmed (id int)"]).await?;
 
-    switch_over(&cluster).await?;
+    cluster.switch_over().await?;
     cluster.wait_healthy().await?;
     wait_shown(
         &cluster,
