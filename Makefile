@@ -57,14 +57,14 @@ test-upgrade test-release: PROFILE := releases
 test-release: ONLY := $(lastword $(shell grep -oE 'from_[0-9a-f]{7,}' tests/e2e/releases/mod.rs))::embedded
 test test-full test-long test-promises test-upgrade test-release:
 	@scripts/setup.sh tests
-	@scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) \
+	@scripts/alone.sh scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) \
 	    $(if $(STRICT),--strict) $(if $(RERUN),--rerun)
 
 # See docs/develop/testing.md. With EXECUTABLE, nothing is built.
 test-patroni: $(if $(EXECUTABLE),,build)
 	@scripts/setup.sh tests $(if $(filter zookeeper exhibitor,$(STORE)),zookeeper)
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
-	    scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
+	    scripts/alone.sh scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
 
 # Builds as the calling user, and tests as root.
 test-deb:
@@ -123,7 +123,7 @@ chaos:
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --locked -p primacy -p primacy-chaos
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
-	    exec $$as_root "$(EXECUTABLES)/primacy-chaos" $(ARGS)
+	    exec $$as_root scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target, for at most FUZZ_SECONDS (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
@@ -140,7 +140,7 @@ bench:
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --release --locked -p primacy -p primacy-bench
-	@exec "$${CARGO_TARGET_DIR:-target}/release/primacy-bench" $(ARGS)
+	@exec scripts/alone.sh "$${CARGO_TARGET_DIR:-target}/release/primacy-bench" $(ARGS)
 
 # With PRIMACY_WRITE_DOCS, the tests that check the generated pages rewrite them.
 docs:
