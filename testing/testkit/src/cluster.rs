@@ -146,6 +146,7 @@ pub struct ClusterBuilder {
     store_on_disks: bool,
     store_apart: bool,
     witness: bool,
+    is_steady: bool,
     founders: Option<usize>,
     citus: Option<(String, Vec<u32>)>,
 }
@@ -159,6 +160,14 @@ impl ClusterBuilder {
     pub fn with_short_waits(mut self) -> Self {
         self.timing.loop_wait = Duration::from_secs(2);
         self.postgresql("basebackup", json!([{"checkpoint": "fast"}, "no-sync"]))
+    }
+
+    /// Lets the cluster ride out the stalls of a busy machine. Only for scenarios that lose no host, and test no false alarm.
+    pub fn steady(mut self) -> Self {
+        self.is_steady = true;
+        self.timing.ttl = Duration::from_secs(30);
+        self.timing.retry_timeout = Duration::from_secs(10);
+        self.dynamic("primary_silence_timeout", json!(6))
     }
 
     pub fn failover(mut self, failover: Failover) -> Self {
@@ -404,6 +413,12 @@ impl ClusterBuilder {
                 .find(|(member, _)| *member == index)
                 .map_or(&none, |(_, tags)| tags);
             let mut section = store.section(index, &dir);
+            if self.is_steady && is_embedded {
+                merge(
+                    &mut section,
+                    json!({"append_entries_period": 0.4, "min_timeout": 1.5, "max_timeout": 2.5}),
+                );
+            }
             if let Some(certificates) = &store_certificates {
                 merge(&mut section, Value::Object(certificates.raft()));
             }
@@ -581,6 +596,7 @@ impl TestCluster {
             store_on_disks: false,
             store_apart: false,
             witness: false,
+            is_steady: false,
             founders: None,
             citus: None,
         }

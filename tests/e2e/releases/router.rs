@@ -8,7 +8,10 @@ use crate::router::Application;
 
 /// An old and a new router keep their sessions through switchovers between old agents, from an old to a new one, and between new ones.
 pub(super) async fn both_routers_serve_both_agents(commit: &str) -> Result<()> {
-    let mut cluster = crate::cluster(StoreKind::Embedded).prepare().await?;
+    let mut cluster = crate::cluster(StoreKind::Embedded)
+        .steady()
+        .prepare()
+        .await?;
     let old = unpack(&cluster, commit)?;
     let first = start(&mut cluster, &old).await?;
     let new = std::mem::replace(&mut cluster.executable, old.clone());

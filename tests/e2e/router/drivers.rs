@@ -82,7 +82,7 @@ struct Bench {
 
 impl Bench {
     async fn start() -> Result<Self> {
-        let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+        let cluster = crate::cluster(StoreKind::Embedded).steady().start().await?;
         let router = Router::start(&cluster).await?;
         let writer = RowWriter::start(router.port, "tokio-postgres").await?;
         sql::execute(router.port, SCHEMA).await?;
