@@ -21,6 +21,8 @@ use crate::time::Moment;
 
 /// Minimum time to wait for a backlog that does not shrink. A longer wait would let it grow.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for the slow rest of a backlog that has halved. VACUUM follows a bulk write, and its WAL may replay slower than clients write.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time to wait for a candidate that confirms no WAL, or has stopped responding. A slow disk delays it for less.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
@@ -56,6 +58,8 @@ struct Progress {
     end: Option<Lsn>,
     /// The candidate has replayed all WAL of the pass before that.
     keeps_up: bool,
+    /// The distance at the first pass.
+    first: Option<u64>,
     /// The smallest distance, and its time.
     nearest: (u64, Moment),
     /// `None` if the candidate has never been seen to stream from this server.
@@ -193,8 +197,13 @@ impl CatchUp {
             ));
         }
         let (replay, (_, nearest_at)) = (progress.meter.current, progress.nearest);
+        let has_halved = progress.first.is_some_and(|it| replay.backlog <= it / 2);
+        let timeout = match has_halved && replay.is_behind() && !replay.time().is_zero() {
+            true => TAIL_TIMEOUT,
+            false => SHRINK_TIMEOUT,
+        };
         // A burst of writes must not undo a long wait.
-        let may_shrink = now.since(nearest_at) < SHRINK_TIMEOUT + nearest_at.since(self.since) / 2;
+        let may_shrink = now.since(nearest_at) < timeout + nearest_at.since(self.since) / 2;
         if replay.is_behind() && !progress.keeps_up && may_shrink {
             return Verdict::Wait(SwitchoverWait::Replay {
                 member,
@@ -227,6 +236,7 @@ impl Progress {
             meter: ReplayMeter::default(),
             end: None,
             keeps_up: false,
+            first: None,
             nearest: (u64::MAX, now),
             confirmed: None,
             unconfirmed_since: None,
@@ -261,6 +271,7 @@ impl Progress {
         let end = report.position.max(flushed.unwrap_or_default());
         let unsent = report.position.behind(end);
         let backlog = report.replay.backlog.saturating_add(unsent);
+        self.first.get_or_insert(backlog);
         let is_held = report.replay.is_held && unsent < Replay::MIN_BACKLOG;
         self.meter.observe(
             Replay {

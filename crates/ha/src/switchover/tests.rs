@@ -262,3 +262,19 @@ fn switchover_catch_up_refuses_a_candidate_that_confirms_nothing() {
     world.wal().senders[0].flush_lsn = Some(Lsn(HERE - 8));
     assert_eq!(end_of_wait(world, |_, _| ()), (10, false));
 }
+
+#[test]
+fn switchover_catch_up_outlasts_a_slow_rest_unless_the_backlog_returns() {
+    let grows_by = |rate: u64| {
+        move |second: u64, it: &mut crate::PeerReport| {
+            it.replay = slow_replay(60);
+            it.replay.backlog = match second {
+                0..10 => (41 - 4 * second) << 20,
+                10..100 => (5 << 20) + (second - 9) * rate,
+                _ => 0,
+            };
+        }
+    };
+    assert_eq!(end_of_wait(to_pg2(), grows_by(2000)), (100, true));
+    assert_eq!(end_of_wait(to_pg2(), grows_by(1 << 20)), (25, true));
+}
