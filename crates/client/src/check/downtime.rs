@@ -27,6 +27,9 @@ impl ReplayDelay {
                 "{member} must first replay {replay}. The switchover would wait about {} s for that, while the primary accepts writes.",
                 whole_seconds(time)
             ),
+            None if replay.is_blocked() => format!(
+                "Writes may stop for longer: {member} must replay {replay} at an unknown rate, because its replay waits for a query, a pause, or a delay."
+            ),
             None => format!(
                 "Writes would wait until {member} has replayed {replay}. To shorten that, check its disk and its CPU, or slow down bulk writes."
             ),
@@ -58,7 +61,8 @@ impl Facts<'_> {
     fn delay_of(&self, member: &MemberName) -> Option<ReplayDelay> {
         let replay = self.replay_of(member);
         // The leader of a standby cluster is not promoted.
-        let is_delay = !replay.time().is_zero() && self.global.standby_cluster.is_none();
+        let is_delay = (replay.is_blocked() || !replay.time().is_zero())
+            && self.global.standby_cluster.is_none();
         is_delay.then(|| ReplayDelay {
             member: member.clone(),
             replay,

@@ -21,6 +21,8 @@ pub use meter::ReplayMeter;
 const PAGE: u64 = 8192;
 /// Bytes per second of a replay that was not measured.
 const ASSUMED_RATE: u64 = 128 << 20;
+/// Minimum backlog behind a hold that delays a switchover. A cold disk needs seconds for it.
+const MIN_BLOCKED_BACKLOG: u64 = 4 << 20;
 /// Maximum part of a WAL record for whose rest replay plausibly waits. With more, the startup process is frozen in that wait.
 const MAX_PARTIAL_RECORD: u64 = 32 << 20;
 /// Maximum time for which a candidate leaves a free lock to one without replay lag, which may have lost the store.
@@ -124,6 +126,11 @@ impl Replay {
         let gain = rates.replayed.saturating_sub(rates.received);
         // A smaller difference is noise.
         (gain > (rates.replayed / 10).max(self.least_progress() / 4)).then(|| self.time_at(gain))
+    }
+
+    /// Returns whether replay is held with a backlog that may take long. Its rate is unknown until it continues.
+    pub fn is_blocked(&self) -> bool {
+        self.is_held && self.backlog >= MIN_BLOCKED_BACKLOG
     }
 
     /// Returns whether replay is slow, or has not been measured yet.

@@ -23,6 +23,8 @@ use crate::time::Moment;
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for the slow rest of a backlog that has halved. VACUUM follows a bulk write, and its WAL may replay slower than clients write.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum time for which blocked replay does not count as a standstill. It is the default of `max_standby_streaming_delay`.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a candidate that confirms no WAL, or has stopped responding. A slow disk delays it for less.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
@@ -62,6 +64,7 @@ struct Progress {
     first: Option<u64>,
     /// The smallest distance, and its time.
     nearest: (u64, Moment),
+    first_blocked_at: Option<Moment>,
     /// `None` if the candidate has never been seen to stream from this server.
     confirmed: Option<Lsn>,
     unconfirmed_since: Option<Moment>,
@@ -204,7 +207,7 @@ impl CatchUp {
         };
         // A burst of writes must not undo a long wait.
         let may_shrink = now.since(nearest_at) < timeout + nearest_at.since(self.since) / 2;
-        if replay.is_behind() && !progress.keeps_up && may_shrink {
+        if (replay.is_blocked() || replay.is_behind() && !progress.keeps_up) && may_shrink {
             return Verdict::Wait(SwitchoverWait::Replay {
                 member,
                 bytes: replay.backlog,
@@ -218,6 +221,9 @@ impl CatchUp {
         }
         let text = format!("{name} does not catch up, and must replay {replay}");
         match request.max_downtime {
+            Some(_) if replay.is_blocked() => Verdict::Refuse(format!(
+                "{text}, which may exceed max_downtime: its replay waits for a query, a pause, or a delay"
+            )),
             _ if replay.time().is_zero() => Verdict::Ready,
             Some(limit) if Forecast::PROMOTION_TIME + replay.time() > limit => {
                 Verdict::Refuse(format!(
@@ -238,6 +244,7 @@ impl Progress {
             keeps_up: false,
             first: None,
             nearest: (u64::MAX, now),
+            first_blocked_at: None,
             confirmed: None,
             unconfirmed_since: None,
         }
@@ -288,7 +295,11 @@ impl Progress {
             .replace(end)
             .is_some_and(|last| backlog <= last.behind(end))
             && self.meter.current.time().is_zero();
-        if backlog.saturating_add(self.meter.current.least_progress()) <= self.nearest.0 {
+        let may_continue = self.meter.current.is_blocked()
+            && now.since(*self.first_blocked_at.get_or_insert(now)) <= BLOCKED_TIMEOUT;
+        if may_continue
+            || backlog.saturating_add(self.meter.current.least_progress()) <= self.nearest.0
+        {
             self.nearest = (backlog, now);
         }
     }

@@ -278,3 +278,19 @@ fn switchover_catch_up_outlasts_a_slow_rest_unless_the_backlog_returns() {
     assert_eq!(end_of_wait(to_pg2(), grows_by(2000)), (100, true));
     assert_eq!(end_of_wait(to_pg2(), grows_by(1 << 20)), (25, true));
 }
+
+#[test]
+fn switchover_catch_up_outlasts_a_recovery_conflict() {
+    let held = |megabytes: u64, until: u64| {
+        move |second: u64, it: &mut crate::PeerReport| {
+            it.replay.is_held = second < until;
+            it.replay.backlog = (megabytes - second.saturating_sub(until)) << 20;
+        }
+    };
+    assert_eq!(end_of_wait(to_pg2(), held(40, 30)), (70, true));
+    assert_eq!(end_of_wait(to_pg2(), held(40, 600)), (50, true));
+    assert_eq!(end_of_wait(to_pg2(), held(1, 600)), (0, true));
+    let limited = to_pg2()
+        .with(|w| w.cluster.failover.as_mut().unwrap().max_downtime = Some(Duration::from_secs(5)));
+    assert_eq!(end_of_wait(limited, held(40, 600)), (50, false));
+}
