@@ -351,7 +351,7 @@ rules! {
         remedy: "Correct the cause that the reason states, and repeat the request.",
     }
     SwitchoverStaleSchedule = "switchover.stale-schedule" {
-        condition: "A switchover that is scheduled for later is removed if its leader is lost before that time.",
+        condition: "A switchover that is scheduled for later, or waits for its candidate, is removed if its leader is lost meanwhile.",
         reason: "Its candidate has no priority in a failover, and members that run Patroni would wait for it.",
         remedy: "Schedule the switchover again if it is still needed.",
     }

@@ -19,7 +19,7 @@ use primacy_model::{Cluster, SystemIdentifier};
 use self::comparison::compare_with_peers;
 use self::former_leader::primary_disqualification;
 use self::members::{in_sync, listed, race_members};
-use self::request::{drop_schedule, failover_after_winning, manual_failover};
+use self::request::{drop_abandoned, drop_schedule, failover_after_winning, manual_failover};
 use self::state::RACE_INTERVAL;
 use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
@@ -34,7 +34,7 @@ pub(crate) use former_leader::recheck_unconfirmed_lock;
 pub(crate) use members::failover_limitation;
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
-    if let Some(step) = drop_schedule(s, cluster, why) {
+    if let Some(step) = drop_schedule(s, cluster, why).or_else(|| drop_abandoned(s, cluster, why)) {
         return Ok(step);
     }
     if let Some(step) = new_store::defer(s, cluster, why) {

@@ -173,6 +173,30 @@ pub(super) fn drop_schedule(
     Some(Step::Store(StoreStep::ClearFailover(request.version)))
 }
 
+/// Drops a switchover whose leader was lost while it waited. The leader accepted writes meanwhile, so the candidate may lack commits that
+/// another member has. A leader that hands over publishes the end of its wait before it releases the lock.
+pub(super) fn drop_abandoned(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let request = cluster.failover.as_ref()?;
+    let (leader, candidate) = (request.leader.as_ref()?, request.candidate.as_ref()?);
+    if s.global.pause || s.is_primary() {
+        return None;
+    }
+    let member = cluster
+        .member(leader)
+        .or_else(|| s.last_healthy?.member(leader))?;
+    member.data.switchover_wait.as_ref()?;
+    why.record(
+        Rule::SwitchoverStaleSchedule,
+        format!("{leader} lost the lock while the switchover waited for {candidate}"),
+    );
+    why.summary("dropping the switchover: the leader is gone, and the candidate was not ready");
+    Some(Step::Store(StoreStep::ClearFailover(request.version)))
+}
+
 /// Returns the winner's update of `/failover`. In pause, the candidate stays in the request until it is the primary.
 pub(super) fn failover_after_winning(
     s: &Situation<'_>,

@@ -18,10 +18,17 @@ pub fn successors(
             reason: StopReason::Demotion(DemotionMode::Graceful),
             ..
         } => cluster.failover.as_ref(),
+        // The candidate of a pending request may win the race without a comparison, so every standby needs all WAL.
         Job::Stop {
             reason: StopReason::Shutdown,
             ..
-        } => None,
+        } if cluster
+            .failover
+            .as_ref()
+            .is_none_or(|it| it.candidate.is_none()) =>
+        {
+            None
+        }
         _ => return None,
     };
     if let Some(candidate) = request.and_then(|it| it.candidate.clone()) {

@@ -294,3 +294,17 @@ fn switchover_catch_up_outlasts_a_recovery_conflict() {
         .with(|w| w.cluster.failover.as_mut().unwrap().max_downtime = Some(Duration::from_secs(5)));
     assert_eq!(end_of_wait(limited, held(40, 600)), (50, false));
 }
+
+#[test]
+fn a_switchover_ends_with_a_leader_that_is_lost_during_its_wait() {
+    let mut before = to_pg2().cluster;
+    let mut world = World::unlocked("pg2").failover(Some("pg1"), Some("pg2"));
+    world.cluster.members = before.members.clone();
+    before.members[0].data.switchover_wait = Some(primacy_model::SwitchoverWait::Candidate);
+    world.last_healthy = Some(before.clone());
+    assert_ne!(world.step(), CLEARED);
+    world.cluster.members = before.members;
+    assert_eq!(world.step(), CLEARED);
+    world.cluster.members.remove(0);
+    assert_eq!(world.step(), CLEARED);
+}
