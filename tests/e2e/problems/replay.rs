@@ -138,6 +138,14 @@ async fn a_switchover_needs_confirmations_and_the_end_of_a_promise() -> Result<(
     contains(&output(cancelled).await?, "Switchover failed")?;
 
     standby.send("POST", "/failsafe", &request).await?;
+    let interrupted = waiting_switchover(&cluster, "failsafe promise").await?;
+    contains(&run(&cluster, "list").await?.1, "A switchover waits")?;
+    let pid = interrupted.id().context("the command has ended")?;
+    processes::signal(Pid::from_raw(pid.try_into()?), Signal::SIGINT);
+    let errors = interrupted.wait_with_output().await?.stderr;
+    contains(&String::from_utf8(errors)?, "The switchover was cancelled")?;
+
+    standby.send("POST", "/failsafe", &request).await?;
     let switchover = waiting_switchover(&cluster, "failsafe promise").await?;
     execute(&cluster, old, &["CREATE TABLE meanwhile ()"]).await?;
     contains(&output(switchover).await?, "Successfully switched over")?;

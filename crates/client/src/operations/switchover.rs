@@ -18,6 +18,8 @@ use crate::{Remote, Target, global_config};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two lines about a wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum time for a response after the lock has moved. A leader that has handed it over responds at once.
+const REPLACED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for a response while the leader reports that it waits for the candidate.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
@@ -95,6 +97,15 @@ pub async fn request(
         while Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
             let current = remote.read(target).await.ok();
+            let holder = current.as_ref().and_then(Cluster::leader_name);
+            if let Some(new) = holder.filter(|it| last_wait.is_some() && **it != leader.name) {
+                sleep(REPLACED_TIMEOUT).await;
+                let text = format!(
+                    "{} has stopped responding, and {new} leads now",
+                    leader.name
+                );
+                return Outcome::new(Status::Unknown, text);
+            }
             let Some(wait) = current.as_ref().and_then(Cluster::switchover_wait) else {
                 continue;
             };

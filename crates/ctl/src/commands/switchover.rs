@@ -1,3 +1,4 @@
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
@@ -74,16 +75,8 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         context.warn(text);
     }
     let mut errors = ErrorStream::of(&context.console);
-    let mut progress = |text: &str| errors.write(&format!("{text}\n"));
-    let answer = request(
-        &remote,
-        &target,
-        &cluster,
-        &plan,
-        &mut progress,
-        std::future::pending(),
-    )
-    .await;
+    let progress = |text: &str| errors.write(&format!("{text}\n"));
+    let answer = request_or_cancel(context, &remote, &target, &cluster, &plan).await?;
     match answer.code {
         Some(412)
             if let Some(candidate) = &plan.candidate
@@ -132,6 +125,45 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         }
     }
     strict::require_new_leader(context, &remote, &target, &plan).await
+}
+
+/// Requests the change. While the leader waits for the candidate, Ctrl-C cancels the request, and a second one only ends the command.
+async fn request_or_cancel(
+    context: &mut Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    plan: &Plan,
+) -> Result<Outcome, Failure> {
+    let mut errors = ErrorStream::of(&context.console);
+    let handles_interrupt = context.console.terminal_in_use();
+    let (mut has_waited, mut is_cancelled) = (false, false);
+    let progress = |text: &str| {
+        if !std::mem::replace(&mut has_waited, true) {
+            handles_interrupt.store(true, Ordering::Relaxed);
+        }
+        errors.write(&format!("{text}\n"));
+    };
+    let cancel = async {
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        is_cancelled = true;
+        handles_interrupt.store(false, Ordering::Relaxed);
+    };
+    let answer = request(remote, target, cluster, plan, progress, cancel).await;
+    context.console.set_terminal_in_use(false);
+    match answer.code {
+        // The store has had the request, so it must not be written again.
+        None if has_waited => refuse!(
+            "The result of the switchover is unknown: {}. `primacy list` shows the leader, and whether the switchover still waits",
+            answer.text
+        ),
+        Some(_) if is_cancelled && answer.status == Status::Refused => {
+            refuse!("The switchover was cancelled")
+        }
+        _ => Ok(answer),
+    }
 }
 
 /// Refuses a switchover whose forecast exceeds `--max-downtime`.

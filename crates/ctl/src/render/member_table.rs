@@ -90,6 +90,11 @@ fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let operation =
         LongOperation::of(cluster, jiff::Timestamp::now()).filter(|it| it.kind != Kind::Upgrade);
     document.extend(operation.map(|it| ("operation".into(), json!(it.to_string()))));
+    document.extend(cluster.switchover_wait().map(|wait| {
+        let text =
+            format!("A switchover waits: {wait}. To cancel: `primacy flush {scope} switchover`");
+        ("switchover_wait".into(), json!(text))
+    }));
     let listed = document.get_mut("members").and_then(Value::as_array_mut);
     for listed in listed.into_iter().flatten() {
         let member = cluster.members.iter().find(|it| listed["name"] == *it.name);
@@ -122,8 +127,10 @@ fn footer(document: &Map<String, Value>) -> String {
     if document.contains_key("pause") {
         text.push_str(" Maintenance mode: on\n");
     }
-    if let Some(operation) = document.get("operation").and_then(Value::as_str) {
-        text.push_str(&format!(" {}\n", escape::line(operation)));
+    for key in ["operation", "switchover_wait"] {
+        if let Some(line) = document.get(key).and_then(Value::as_str) {
+            text.push_str(&format!(" {}\n", escape::line(line)));
+        }
     }
     if let Some(upgrade) = document.get("upgrade") {
         let (from, to) = (&upgrade["from"], &upgrade["to"]);
