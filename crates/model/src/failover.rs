@@ -54,10 +54,21 @@ impl Cluster {
         self.leader_member()?.data.switchover_wait.as_ref()
     }
 
-    /// Returns the switchover that has not begun: it is scheduled, or waits for its candidate.
+    /// Returns the leader if its running server does not respond. It begins no switchover meanwhile.
+    pub fn hung_leader(&self) -> Option<&MemberName> {
+        let leader = self.leader_member()?;
+        let is_running = leader.data.state == Some(crate::State::Running);
+        (is_running && !leader.data.hang.is_empty()).then_some(&leader.name)
+    }
+
+    /// Returns the switchover that has not begun: it is scheduled, or waits for its candidate or for a hung server.
     pub fn cancellable_switchover(&self) -> Option<&FailoverRequest> {
         let request = self.failover.as_ref();
-        request.filter(|it| it.scheduled_at.is_some() || self.switchover_wait().is_some())
+        request.filter(|it| {
+            it.scheduled_at.is_some()
+                || self.switchover_wait().is_some()
+                || it.is_switchover() && self.hung_leader().is_some()
+        })
     }
 }
 

@@ -39,6 +39,7 @@ use serde_json::Value;
 use crate::http::RequestError;
 use crate::long_operation::{Kind, LongOperation};
 use crate::operations::overrides::leftovers;
+use crate::operations::switchover::hang_advice;
 pub use change::settle_time;
 use downtime::whole_seconds;
 pub use incident::{Incident, Writes};
@@ -589,6 +590,9 @@ let text = format!("restore_command on {name} does not return {file}, which the 
         };
         if is_switchover && self.of(leader).is_none() {
             return Failover::Fails(format!("the leader {leader} does not respond"));
+        }
+        if is_switchover && let Some(text) = hang_advice(cluster, Some(candidate)) {
+            return Failover::Fails(text);
         }
         // Any of the winners may be the fastest. A member that could not follow another, or knows of a gap in the archive, can still lead.
         let is_fatal = |problem: &&Problem| {

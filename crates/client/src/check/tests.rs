@@ -157,6 +157,17 @@ fn replay_is_part_of_the_downtime_unless_a_switchover_awaits_it() {
 }
 
 #[test]
+fn a_switchover_needs_a_primary_that_responds() {
+    let mut cluster = synchronous();
+    cluster.members[0].data.state = Some(primacy_model::State::Running);
+    cluster.members[0].data.hang = vec!["disk".into()];
+    let report = judge(&facts(&cluster, [9, 9, 9]), Some(&"pg2".into()));
+    assert!(
+        matches!(report.failover, Failover::Fails(it) if it.contains("failover --candidate pg2"))
+    );
+}
+
+#[test]
 fn a_delayed_standby_confirms_no_commit_of_a_new_primary() {
     let cluster = synchronous();
     let mut facts = facts(&cluster, [9, 9, 9]);

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use primacy_model::{Cluster, Member};
+use primacy_model::{Cluster, Member, MemberName};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -72,6 +72,18 @@ pub fn request_timeout(cluster: &Cluster) -> Duration {
         + primacy_ha::bridge_delay(cluster)
         + primacy_ha::Drain::longest(global.drain_timeout)
         + REQUEST_TIMEOUT
+}
+
+/// Returns why a switchover would not begin, and the alternative, if the leader's server hangs.
+pub fn hang_advice(cluster: &Cluster, candidate: Option<&MemberName>) -> Option<String> {
+    let (leader, candidate) = (
+        cluster.hung_leader()?,
+        candidate.map_or("MEMBER", MemberName::as_str),
+    );
+    Some(format!(
+        "PostgreSQL on {leader} does not respond, and a switchover waits for it. `primacy failover --candidate {candidate}` does not wait, \
+         but loses any commit that the candidate lacks"
+    ))
 }
 
 /// Requests the change, and reports why the leader waits. `cancel` ends only such a wait.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use itertools::Itertools;
 use primacy_client::check::{indispensable_hosts, quorum_warning};
 use primacy_client::members::leader;
-use primacy_client::operations::switchover::{Plan, confirmation, request};
+use primacy_client::operations::switchover::{Plan, confirmation, hang_advice, request};
 use primacy_client::operations::{Outcome, Status, failover, synchronous};
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_config::SynchronousMode;
@@ -71,6 +71,13 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         .candidate
         .as_ref()
         .and_then(|it| expected_wait(&cluster, it))
+    {
+        context.warn(text);
+    }
+    let candidate = plan.candidate.as_ref().map(|it| &it.name);
+    if kind == Kind::Switchover
+        && plan.scheduled_at.is_none()
+        && let Some(text) = hang_advice(&cluster, candidate.or(cluster.sync.standbys.first()))
     {
         context.warn(text);
     }
