@@ -15,6 +15,12 @@ use crate::context::{Context, load};
 use crate::host::{self, Account};
 use crate::procedures::steps::Progress;
 
+struct KeyFile {
+    path: PathBuf,
+    text: String,
+    is_private: bool,
+}
+
 impl Layout {
     pub(super) fn lock(&self) -> Result<fs::File, Failure> {
         if !self.etc.exists() {
@@ -23,10 +29,34 @@ impl Layout {
         host::lock(&self.etc)
     }
 
-    pub(super) fn write_keys(
+    pub(super) fn write_keys(&self, invitation: &Invitation) -> Result<(), Failure> {
+        (self.key_files(invitation).iter()).try_for_each(|it| self.write_key_file(it))
+    }
+
+    /// Writes the certificates that are missing or empty, and returns whether there were any. The operator may have changed the others.
+    pub(super) fn write_lost_keys(
         &self,
-        Invitation { keys, cluster, .. }: &Invitation,
-    ) -> Result<(), Failure> {
+        invitation: &Invitation,
+        progress: &Progress,
+    ) -> Result<bool, Failure> {
+        let mut lost = self.key_files(invitation);
+        lost.retain(|it| !it.path.metadata().is_ok_and(|it| it.len() > 0));
+        for file in &lost {
+            self.write_key_file(file)?;
+            progress.step(format!("Wrote the missing {}.", file.path.display()));
+        }
+        Ok(!lost.is_empty())
+    }
+
+    fn write_key_file(&self, file: &KeyFile) -> Result<(), Failure> {
+        match file.is_private {
+            true => self.account.write(&file.path, &file.text, 0o600),
+            false => Account::current()?.write(&file.path, &file.text, 0o644),
+        }
+    }
+
+    /// Returns the roots before the certificates that need them.
+    fn key_files(&self, Invitation { keys, cluster, .. }: &Invitation) -> Vec<KeyFile> {
         let inherited = cluster.adoption.clone().unwrap_or_default();
         let (members, routers) = (keys.members.as_str(), keys.routers.as_str());
         let mut public = vec![
@@ -52,11 +82,16 @@ impl Layout {
             private.push(("replication.pem", &replication.certificate));
         }
         public.push(("all.pem", all + &inherited.server_root));
-        for (name, text) in public {
-            Account::current()?.write(&self.tls.join(name), &text, 0o644)?;
-        }
-        (private.iter())
-            .try_for_each(|(name, text)| self.account.write(&self.tls.join(name), *text, 0o600))
+        let file = |name, text, is_private| KeyFile {
+            path: self.tls.join(name),
+            text,
+            is_private,
+        };
+        let public = public.into_iter().map(|(name, it)| file(name, it, false));
+        let private = private
+            .into_iter()
+            .map(|(name, it)| file(name, it.clone(), true));
+        public.chain(private).collect()
     }
 
     /// Returns the certificate, the site, and the files that a repeated `join` may change, for a comparison.
@@ -67,10 +102,12 @@ impl Layout {
             self.backup_config(),
             self.stanza_file(invitation),
         ];
-        let files = files.map(|it| Some(Content::read(&it).ok()??.bytes().to_vec()));
+        let keys = self.key_files(invitation).into_iter().map(|it| it.path);
         let texts = [Some(invitation.keys.host.clone()), record.site.clone()];
         files
             .into_iter()
+            .chain(keys)
+            .map(|it| Some(Content::read(&it).ok()??.bytes().to_vec()))
             .chain(texts.map(|it| it.map(String::into_bytes)))
             .collect()
     }

@@ -82,10 +82,19 @@ pub(super) async fn refreshed(
         context.print("PostgreSQL still shows the certificate from before the adoption, without the new names. `primacy init --adopt --new-certificate` replaces it.")?;
     }
     // The record is saved last, so that the next attempt repeats an interrupted reload.
-    let needs_reload =
-        choice == Choice::Reissue || choice == Choice::Keep && record.site != former.site;
-    if former.stage > Stage::New && needs_reload {
-        layout.write_keys(&record.invitation)?;
+    let needs_reload = match choice {
+        _ if former.stage == Stage::New => false,
+        Choice::Reissue => {
+            layout.write_keys(&record.invitation)?;
+            true
+        }
+        Choice::Keep if stage != Stage::Rekeying => {
+            layout.write_lost_keys(&record.invitation, &Progress::of(context))?
+                || record.site != former.site
+        }
+        _ => false,
+    };
+    if needs_reload {
         match layout.root {
             // A service that the operator has stopped stays so.
             None if stage == Stage::Finished => {
