@@ -116,9 +116,13 @@ impl Layout {
         (self.pgbackrest()).join(format!("conf.d/{}.conf", invitation.cluster.scope))
     }
 
-    pub(super) fn write_backup_files(&self, invitation: &Invitation) -> Result<(), Failure> {
+    /// Returns the copy of a `pgbackrest.conf` that the invitation's has replaced.
+    pub(super) fn write_backup_files(
+        &self,
+        invitation: &Invitation,
+    ) -> Result<Option<PathBuf>, Failure> {
         if self.role != Role::Member {
-            return Ok(());
+            return Ok(None);
         }
         let stanza = self.stanza_file(invitation);
         if !stanza.exists() && !self.defines_stanza(invitation) {
@@ -127,19 +131,22 @@ impl Layout {
         }
         let path = self.backup_config();
         let Some(wanted) = invitation.backup_config.as_ref().map(Content::bytes) else {
-            return Ok(());
+            return Ok(None);
         };
+        let mut kept = None;
         if let Some(present) = Content::read(&path)? {
             if present.bytes() == wanted {
-                return Ok(());
+                return Ok(None);
             }
             // The former file may have the only copy of a passphrase.
             let mut copies = (1..).map(|it: u32| path.with_added_extension(format!("before-{it}")));
             if let Some(copy) = copies.find(|it| !it.exists()) {
                 self.account.write(&copy, present.bytes(), 0o600)?;
+                kept = Some(copy);
             }
         }
-        self.account.write(&path, wanted, 0o600)
+        self.account.write(&path, wanted, 0o600)?;
+        Ok(kept)
     }
 
     /// Returns whether the operator's files have the section already. pgBackRest refuses an option that is set twice.
@@ -199,7 +206,7 @@ impl Layout {
         {
             self.account.provide(directory)?;
         }
-        self.write_backup_files(invitation)
+        self.write_backup_files(invitation).map(drop)
     }
 
     /// From here on, a service may run.

@@ -50,8 +50,13 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let _lock = layout.lock()?;
     let known = Record::read(&layout)?;
     let before = known.as_ref().map(|it| layout.installed(it));
+    let is_renewal = context.options.is_set("renew");
     let mut record = match known {
         Some(known) => refresh::refreshed(context, &layout, known, invitation).await?,
+        None if is_renewal => refuse!(
+            "the invitation is for a {}, and this host has not joined as one. Check the options --router and --witness of `primacy invite`, or omit --renew to add the host",
+            layout.role.name()
+        ),
         None => admitted(context, &layout, invitation).await?,
     };
     if record.stage == Stage::New {
@@ -70,7 +75,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         layout.write_config(&mut record, None)?;
     }
     layout.edit_config(|it| config_text::with_contacts(it, &record.invitation))?;
-    layout.write_backup_files(&record.invitation)?;
+    // The inviting member may have outdated credentials of the repository.
+    if !is_renewal && let Some(copy) = layout.write_backup_files(&record.invitation)? {
+        progress.step(format!(
+            "Replaced {} with that of the inviting member. The former file is {}.",
+            layout.backup_config().display(),
+            copy.display()
+        ));
+    }
     match record.stage {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
         Stage::Finished => {
