@@ -69,9 +69,14 @@ pub(super) async fn reviewed(
     Ok(edited)
 }
 
-/// Returns the patch that records the leader at the beginning of a change of keys.
-pub fn before_rekey(leader: &Member) -> Value {
-    json!({REKEY: {"leader": leader.name, "api_url": leader.data.api_url}})
+/// Returns the patch that records the leader and the members' CA at the beginning of a change of keys.
+pub fn before_rekey(leader: &Member, authority: Option<&str>) -> Value {
+    json!({REKEY: {"leader": leader.name, "api_url": leader.data.api_url, "authority": authority}})
+}
+
+/// Returns the subject of the CA that an unfinished change of keys replaces. Release 0.4.0 records none.
+pub fn replaced_authority(settings: &Map) -> Option<&str> {
+    settings.get(REKEY).filter(|_| is_for_rekey(settings))?["authority"].as_str()
 }
 
 /// Returns whether these settings, which an agent may have saved, are from an unfinished change of keys.
