@@ -52,7 +52,7 @@ async fn expired_keys(context: &Context) -> Option<String> {
 }
 
 /// Explains a store without a majority during `rekey`. The usual remedy would give up hosts that only have other keys.
-fn unfinished_rekey(context: &Context) -> Option<Problem> {
+pub(super) fn unfinished_rekey(context: &Context) -> Option<Problem> {
     let data_dir = context.section("postgresql")?["data_dir"].as_str()?;
     let text = "the store has no majority, and `primacy rekey` is unfinished: hosts with different keys cannot reach each other. \
         On a member with the new keys, run `primacy invite --address HOST | ssh HOST primacy join --rekey` for each host that is up, the leader too. \

@@ -149,6 +149,9 @@ async fn carry_out(
     match (dispatch(&mut context, command).await, advice) {
         (Err(Failure::Refused(_)), Some(advice)) => Err(Failure::Refused(advice)),
         (Err(Failure::Untested(_)), Some(advice)) => Err(Failure::Untested(advice)),
+        (Err(Failure::NoMajority(problem)), _) => Err(Failure::NoMajority(
+            check::unfinished_rekey(&context).map_or(problem, Box::new),
+        )),
         (Ok(()), _) if !context.shortfalls.is_empty() => {
             Err(Failure::Refused(context.shortfalls.join("; ")))
         }
