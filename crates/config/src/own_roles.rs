@@ -7,7 +7,7 @@ use itertools::Itertools;
 use primacy_model::{Problem, ProblemKind};
 use serde_json::Value;
 
-use crate::Map;
+use crate::{Map, Warning};
 
 /// Returns the lines for a new cluster. They name no host, so no join changes them.
 pub fn rules(roles: [&str; 3]) -> Vec<String> {
@@ -83,6 +83,22 @@ pub fn problem(scope: &str, settings: &Map) -> Option<Problem> {
     restricted(settings).map(|_| Problem::new(ProblemKind::WideRoles, scope, text))
 }
 
+/// Warns of a change that leaves none of the lines of `init` in a list. `--apply` and `--replace` replace a list as a whole.
+pub(crate) fn lockout(old: &Map, new: &Map) -> Option<Warning> {
+    let has_lines = |settings: &Map, key: &str, word: &str| {
+        let lines = settings.get("postgresql").and_then(|it| it[key].as_array());
+        let lines = lines.into_iter().flatten().filter_map(Value::as_str);
+        lines.flat_map(str::split_whitespace).contains(&word)
+    };
+    let (key, word) = [("pg_hba", "map=primacy"), ("pg_ident", "primacy-member")]
+        .into_iter()
+        .find(|(key, word)| has_lines(old, key, word) && !has_lines(new, key, word))?;
+    Some(Warning(format!(
+        "postgresql.{key} loses its lines with `{word}`. Without the lines of `primacy init`, members and routers cannot log in, \
+         and a failover can fail. Keep those lines first, and add yours with --append"
+    )))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -95,6 +111,23 @@ mod tests {
     fn settings(lines: &str) -> Map {
         let section = json!({"pg_hba": lines.split("; ").collect_vec()});
         Map::from_iter([("postgresql".to_owned(), section)])
+    }
+
+    #[test]
+    fn only_the_loss_of_the_own_lines_is_a_lockout() {
+        let new = rules(["su", "rep", "router"]).join("; ");
+        let foreign = "host replication rep all md5; host all all all md5";
+        for (before, after, expected) in [
+            (RELEASED, foreign, true),
+            (RELEASED, new.as_str(), false),
+            (foreign, foreign, false),
+        ] {
+            assert_eq!(
+                lockout(&settings(before), &settings(after)).is_some(),
+                expected,
+                "{after}"
+            );
+        }
     }
 
     #[test]

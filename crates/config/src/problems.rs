@@ -40,6 +40,7 @@ pub fn of_edit(
     let older = older
         .iter()
         .map(|it| format!("as before this change: {it}"));
+    caused.extend(crate::own_roles::lockout(old, new));
     caused.extend(older.map(Warning));
     Ok(caused)
 }
