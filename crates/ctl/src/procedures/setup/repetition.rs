@@ -13,7 +13,7 @@ use super::requirements::CLIENT_NAMES;
 use super::{files, first_member, init, tuning};
 use crate::Failure;
 use crate::error::refuse;
-use crate::host::cached_settings;
+use crate::host::{Account, cached_settings};
 
 /// Returns the record with which `init` continues. Until the files are complete, a restore may get another target.
 pub(super) fn continued(
@@ -38,6 +38,22 @@ pub(super) fn continued(
         (known.invitation.cluster.sizes).clone_from(&requested.invitation.cluster.sizes);
     }
     let settings = cached_settings(&layout.data(&known.invitation.cluster)).into();
+    let sizes = &requested.invitation.cluster.sizes;
+    let is_restored = !clients_and_restore(&known).1.is_empty() && known.stage == Stage::Installed;
+    // A backup's settings may keep a smaller host from starting, and `edit-config` needs a running agent.
+    if is_restored
+        && known.invitation.cluster.sizes.is_empty()
+        && !sizes.is_empty()
+        && Account::is_unused(&layout.data(&known.invitation.cluster))
+    {
+        refuse!(
+            "--tune is new, but {} is already written. Set these values in its bootstrap.dcs.postgresql.parameters, and repeat the command without --tune:\n  {}",
+            layout.config().display(),
+            tuning::parameters(sizes)
+                .map(|(name, value)| format!("{name}: {value}"))
+                .join("\n  ")
+        );
+    }
     let mut differences = fixed_differences(&known, &requested, layout);
     differences.extend(changeable_differences(&known, &requested, &settings)?);
     if !differences.is_empty() {
