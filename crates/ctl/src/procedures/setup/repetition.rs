@@ -10,8 +10,9 @@ use serde_json::Value;
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::requirements::CLIENT_NAMES;
-use super::{files, first_member, init, tuning};
+use super::{files, first_member, init, requirements, tuning};
 use crate::Failure;
+use crate::cli::Options;
 use crate::error::refuse;
 use crate::host::{Account, cached_settings};
 
@@ -64,6 +65,20 @@ pub(super) fn continued(
         );
     }
     Ok(known)
+}
+
+/// Names the options of a repeated `init --adopt` that are not in effect.
+pub(super) fn unapplied_options(
+    known: &Record,
+    options: &Options,
+    layout: &Layout,
+) -> Result<Vec<String>, Failure> {
+    let settings = cached_settings(&layout.data(&known.invitation.cluster));
+    let mut requested = known.clone();
+    requested.init = Some(options.texts("clients"));
+    requested.site = requirements::site(options)?;
+    requested.invitation.client_names = requirements::client_names(options, &settings)?;
+    changeable_differences(known, &requested, &settings.into())
 }
 
 /// Returns the texts of `--clients`, and those of `--restore` with its target.

@@ -24,7 +24,7 @@ use self::service::Service;
 use self::survey::Survey;
 use super::layout::Layout;
 use super::record::{Record, Stage};
-use super::{first_member, requirements};
+use super::{first_member, repetition, requirements};
 use crate::Failure;
 use crate::context::Context;
 use crate::host::{Account, LocalMember, value};
@@ -98,7 +98,16 @@ pub(super) async fn run(
     };
     let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
     let Some(before) = record.adopted.as_ref().and_then(|it| it.before.clone()) else {
-        if context.options.is_set("new-certificate") && !context.options.is_set("dry-run") {
+        // The record lacks the first `--clients`, whose lines the operator may have removed since. So these are no errors.
+        for text in repetition::unapplied_options(&record, &context.options, layout)? {
+            Progress::of(context).step(format!("Warning: {text}."));
+        }
+        let has_former_certificate =
+            (record.adopted.iter()).any(|it| it.parameters.contains_key("ssl_cert_file"));
+        if has_former_certificate
+            && context.options.is_set("new-certificate")
+            && !context.options.is_set("dry-run")
+        {
             return certificate::give_up(context, layout, record).await;
         }
         return context.print(format!(
