@@ -29,6 +29,16 @@
   vars:
     others: "{{ primacy_all_hosts | difference(primacy_empty) }}"
 
+# Only a finished member can invite. An adopted or restored one would refuse the options of the next task.
+- name: Test whether the only member is set up
+  ansible.builtin.command:
+    argv: [primacy, invite, --address, "{{ primacy_own_address }}"]
+  register: primacy_probe
+  changed_when: false
+  failed_when: false
+  no_log: true
+  when: primacy_existing == [inventory_hostname]
+
 - name: Create the cluster, or finish an interrupted creation
   ansible.builtin.command:
     argv: "{{ command + primacy_site_options + primacy_name_options + primacy_init_options }}"
@@ -38,4 +48,5 @@
   changed_when: "'Nothing changed.' not in primacy_init.stdout_lines"
   when:
     - inventory_hostname == primacy_hosts.member[0]
+    - primacy_probe.rc | default(1) != 0
     - primacy_all_hosts | difference(primacy_empty + [inventory_hostname]) | length == 0
