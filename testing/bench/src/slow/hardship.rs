@@ -175,19 +175,26 @@ async fn write_wal(port: u16, megabytes: u32) -> Result<()> {
 async fn slow_replay(port: u16) -> Result<Burden> {
     let query = "SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'startup'";
     let pid = Pid::from_raw(sql::text(port, query).await?.parse()?);
-    let bytes_read = move || -> Option<f64> {
+    let counters = move || -> Option<(f64, f64)> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        text.split_whitespace().nth(1)?.parse().ok()
+        let mut numbers = text.split_whitespace().filter_map(|it| it.parse().ok());
+        Some((numbers.next()?, numbers.next()?))
     };
-    let mut last = Some(bytes_read().context("this kernel does not count the reads of a process")?);
+    let mut last = Some(counters().context("this kernel does not count the reads of a process")?);
     Ok(Burden::repeat(move || {
         thread::sleep(Duration::from_millis(1));
         // The process ends with the promotion.
         if let Some(before) = last {
             processes::signal(pid, Signal::SIGSTOP);
-            last = bytes_read();
-            let seconds = (last.unwrap_or(before) - before) / f64::from(SLOW_RATE);
-            thread::sleep(Duration::from_secs_f64(seconds.clamp(0.05, 4.0)));
+            last = counters();
+            let (read, written) =
+                last.map_or((0.0, 0.0), |now| (now.0 - before.0, now.1 - before.1));
+            // A promotion copies the last WAL file. That is no replay.
+            if written <= read / 2.0 {
+                thread::sleep(Duration::from_secs_f64(
+                    (read / f64::from(SLOW_RATE)).min(4.0),
+                ));
+            }
             processes::signal(pid, Signal::SIGCONT);
         }
         Ok(())
