@@ -67,6 +67,12 @@ mount --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
 # The hosts share this machine's memory, so `init --tune` must not take it all for one.
 sed '/^MemTotal:/c MemTotal: 524288 kB' /proc/meminfo > "$1/meminfo"
 mount --bind "$1/meminfo" /proc/meminfo
+if [[ -n ${PRIMACY_TEST_PG_BIN:-} ]]; then
+    version=${PRIMACY_TEST_PG_BIN%/bin} prefix=${PRIMACY_TEST_PG_BIN%/usr/lib/postgresql/*}
+    find /usr/lib/postgresql -mindepth 1 -maxdepth 1 ! -path "$version" -exec rm -r {} +
+    [[ -z $prefix ]] || ln -s "$version" /usr/lib/postgresql/
+    [[ -z $prefix || ! -e $prefix/usr/bin/pgbackrest ]] || ln -sf "$prefix/usr/bin/pgbackrest" /usr/bin/
+fi
 install -d -o postgres -g postgres /run/postgresql /var/lib/postgresql
 ip link set lo up
 touch /run/up
@@ -319,6 +325,8 @@ def main():
     hosts = Hosts(arguments.executable, arguments.patroni)
     if arguments.serve:
         return serve(hosts)
+    # The pages choose their PostgreSQL themselves.
+    os.environ.pop("PRIMACY_TEST_PG_BIN", None)
     for name, address in HOSTS.items():
         hosts.start(name, address)
     for page in arguments.page:
