@@ -32,7 +32,7 @@ pub enum FollowChange {
 
 impl Server {
     /// Compares the recovery settings of the running standby with the desired ones. Uses the configuration file if the server cannot be
-    /// queried, for example while it starts.
+    /// queried, for example while it starts. If the upstream has several hosts, this also makes the standby leave a lost one.
     pub async fn compare_follow(
         &self,
         target: &RecoveryTarget,
@@ -44,6 +44,8 @@ impl Server {
             .await?
             .unwrap_or(crate::MAX_MAJOR);
         self.watch_hosts(target.primary.as_ref(), major);
+        // The next pass tries again, and the comparison works without a session.
+        let _ = self.leave_lost_host(deadline).await;
         let wanted = standby_settings(&settings, &self.as_started(target), major);
         let data_dir = settings.data_dir.clone();
         let standby = move || Ok(data_dir.join("standby.signal").exists());

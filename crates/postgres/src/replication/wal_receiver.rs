@@ -13,11 +13,16 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::process::postmaster;
+use crate::sql::host_order::HostOrder;
 use crate::{Error, Server};
 
 /// The wait event was renamed in version 17.
 const CONNECTING: &str = "SELECT pid FROM pg_catalog.pg_stat_activity \
      WHERE backend_type = 'walreceiver' AND pg_catalog.lower(wait_event) = 'libpqwalreceiverconnect'";
+
+/// A receiver that gets WAL has a live upstream, even if that accepts no new connection.
+const IDLE_UPSTREAM: &str = "SELECT pid, sender_host, sender_port FROM pg_catalog.pg_stat_wal_receiver \
+     WHERE last_msg_receipt_time < pg_catalog.now() - interval '1 s'";
 
 /// Age at which a receiver that waits for a host is ended, if the silent hosts are last in its list. A round trip takes far less.
 const SILENT_HOST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,6 +34,23 @@ impl Server {
     pub(crate) fn receives_wal(&self, postmaster: PostmasterIdentity) -> bool {
         postmaster::wal_receiver(postmaster.pid, &self.settings())
             .is_some_and(|(_, activity)| activity != "idle")
+    }
+
+    /// Ends a receiver whose upstream is a lost host of a list. It would wait for `wal_receiver_timeout`.
+    pub(super) async fn leave_lost_host(&self, deadline: Instant) -> Result<(), Error> {
+        let lost = self.memory(|memory| memory.host_order.as_ref().map(HostOrder::lost_hosts));
+        let Some(lost) = lost.filter(|it| !it.is_empty()) else {
+            return Ok(());
+        };
+        let rows = self.query(IDLE_UPSTREAM, deadline).await?;
+        let receiver = rows.first().and_then(|row| {
+            let upstream = (row.get(1)?.to_owned(), row.get(2)?.parse().ok()?);
+            row.get(0)?
+                .parse()
+                .ok()
+                .filter(|_| lost.contains(&upstream))
+        });
+        receiver.map_or(Ok(()), end_receiver)
     }
 
     /// Makes the standby connect to its upstream now. First ends a receiver that has not logged in within `timeout`.

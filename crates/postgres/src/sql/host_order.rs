@@ -1,7 +1,7 @@
 //! Moves silent hosts to the end of a list that libpq uses, such as `standby_cluster.host`.
 //!
-//! libpq tries the hosts in turn, and a WAL receiver waits minutes for one that drops packets. A new order also restarts a receiver whose
-//! upstream was lost. A host that returns keeps its place, so that its return interrupts nothing.
+//! libpq tries the hosts in turn, and a WAL receiver waits minutes for one that drops packets. A host that returns keeps its place,
+//! so that its return interrupts nothing.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -27,13 +27,13 @@ const RELOADS_SINCE: u32 = 13;
 /// The order of an upstream's hosts. A task keeps it current until this value is dropped.
 pub(crate) struct HostOrder {
     configured: Conninfo,
-    /// The order, and whether a host is silent.
-    current: watch::Receiver<(Conninfo, bool)>,
+    /// The order, and the number of silent hosts at its end.
+    current: watch::Receiver<(Conninfo, usize)>,
 }
 
 impl HostOrder {
     fn watch(configured: Conninfo) -> Self {
-        let (sender, current) = watch::channel((configured.clone(), false));
+        let (sender, current) = watch::channel((configured.clone(), 0));
         let mut order = configured.clone();
         tokio::spawn(async move {
             while !sender.is_closed() {
@@ -54,7 +54,17 @@ impl HostOrder {
     }
 
     pub(crate) fn has_silent_host(&self) -> bool {
-        self.current.borrow().1
+        self.current.borrow().1 > 0
+    }
+
+    /// Returns the silent hosts, unless all are silent. An open connection may outlast a fault of DNS or of a firewall.
+    pub(crate) fn lost_hosts(&self) -> Vec<(String, u16)> {
+        let (order, silent) = &*self.current.borrow();
+        let mut addresses = order.addresses();
+        match addresses.len() - silent {
+            0 => Vec::new(),
+            responding => addresses.split_off(responding),
+        }
     }
 }
 
@@ -81,19 +91,20 @@ pub(crate) async fn silent_last(target: &Conninfo) -> Conninfo {
     test_hosts(target).await.0
 }
 
-async fn test_hosts(target: &Conninfo) -> (Conninfo, bool) {
+async fn test_hosts(target: &Conninfo) -> (Conninfo, usize) {
     let addresses = target.addresses();
     if addresses.len() == 1 {
-        return (target.clone(), false);
+        return (target.clone(), 0);
     }
     let silent = join_all(addresses.iter().map(is_silent)).await;
+    let count = silent.iter().filter(|it| **it).count();
     if silent.is_sorted() {
-        return (target.clone(), silent.contains(&true));
+        return (target.clone(), count);
     }
     let ordered = addresses.into_iter().zip(silent).sorted_by_key(|it| it.1);
     let (hosts, ports): (Vec<String>, Vec<u16>) = ordered.map(|it| it.0).unzip();
     let target = target.clone().with("host", &hosts.join(","));
-    (target.with("port", &ports.iter().join(",")), true)
+    (target.with("port", &ports.iter().join(",")), count)
 }
 
 async fn is_silent((host, port): &(String, u16)) -> bool {
