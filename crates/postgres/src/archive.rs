@@ -19,8 +19,10 @@ pub(crate) use keep::free;
 use std::path::Path;
 use std::time::Duration;
 
+use itertools::Itertools;
 use tokio::time::Instant;
 
+use crate::backup::Repository;
 use crate::process::command::Run;
 use crate::{CommandError, Error, OperationLimit, Server};
 
@@ -73,6 +75,7 @@ impl Server {
             problem: "it does not name the segment of the last checkpoint".into(),
         })?;
         let data_dir = &self.settings().data_dir;
+        let command = for_one_file(&command);
         run_command(&command, segment, data_dir, Path::new("pg_wal"), until).await?;
         Ok(())
     }
@@ -92,6 +95,23 @@ impl Server {
         let command = value("archive_command").await?;
         (matches!(mode.as_str(), "on" | "always") && !command.is_empty()).then_some(command)
     }
+}
+
+/// Returns an `archive_command` that archives the file which it is given.
+///
+/// With `archive-async`, pgBackRest accepts only the files that wait in the `pg_wal` of the data directory. The variable overrides
+/// `pgbackrest.conf`, also within a script. Options would override the variable, or be invalid with it.
+fn for_one_file(command: &str) -> String {
+    let is_pgbackrest = Repository::new("", command).is_archive;
+    let is_async = |word: &str| {
+        ["--archive-async", "--archive-async=y"].contains(&word)
+            || word.starts_with("--spool-path=/")
+    };
+    let words = command.split(' ');
+    let rest = words
+        .filter(|it| !(is_pgbackrest && is_async(it)))
+        .join(" ");
+    format!("export PGBACKREST_ARCHIVE_ASYNC=n; {rest}")
 }
 
 /// The shell's exit statuses for a command that is not executable or not found.
@@ -163,6 +183,22 @@ mod tests {
 
     fn soon() -> OperationLimit {
         OperationLimit::deadline(Instant::now() + std::time::Duration::from_secs(30))
+    }
+
+    #[test]
+    fn only_pgbackrest_loses_its_asynchronous_options() {
+        for (command, expected) in [
+            (
+                "pgbackrest --stanza=a --archive-async --spool-path=/s archive-push %p",
+                "pgbackrest --stanza=a archive-push %p",
+            ),
+            (
+                "push --archive-async 'a  b' %p",
+                "push --archive-async 'a  b' %p",
+            ),
+        ] {
+            assert_eq!(for_one_file(command).split_once("; ").unwrap().1, expected);
+        }
     }
 
     #[tokio::test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::run_command;
+use super::{for_one_file, run_command};
 use crate::backup::Repository;
 use crate::{CommandError, Error, OperationLimit, Server};
 
@@ -78,7 +78,8 @@ impl Server {
                 "the archive already has a different file {file}: remove the wrong one of the two"
             )));
         }
-        match run_command(&commands.archive, file, data_dir, wal, &until).await {
+        let command = for_one_file(&commands.archive);
+        match run_command(&command, file, data_dir, wal, &until).await {
             Ok(()) => Ok(Push::Accepted),
             Err(error @ CommandError::Failed { .. })
                 if found == Archived::Same && commands.may_refuse_duplicates() =>
