@@ -156,15 +156,17 @@ impl Repository {
     }
 
     /// Returns the value that the configuration gives an option of a command, such as `repo-retention-full` of `backup`.
+    /// Of several repositories, the first one counts.
     pub async fn option(&self, command: &str, name: &str) -> Result<Option<String>, Error> {
         let text = self.read(&["help", command, name]).await?;
-        Ok(text.split_once("\ncurrent:").map(|it| {
-            it.1.split("\ndefault:")
-                .next()
-                .unwrap_or_default()
-                .trim()
-                .into()
-        }))
+        let values = current_values(&text);
+        let first = match values.first() {
+            None => return Ok(None),
+            Some((number @ (None | Some(1)), _)) => *number,
+            // Either `repo1` has the default value, or it does not exist.
+            Some(_) => self.info().await?["repo"][0]["key"].as_u64(),
+        };
+        Ok(values.iter().find(|it| it.0 == first).map(|it| it.1.into()))
     }
 
     pub async fn has_option(&self, name: &str) -> Result<bool, Error> {
@@ -267,6 +269,20 @@ impl Repository {
             Ok(Ok(result)) => result,
             _ => Err(Error::deadline("the test of the repository's directories")),
         }
+    }
+}
+
+/// Reads the help for an option. If there are several repositories, pgBackRest 2.55 prints each value with its number, and 2.45 only the first.
+pub(super) fn current_values(help: &str) -> Vec<(Option<u64>, &str)> {
+    let (_, rest) = help.split_once("\ncurrent:").unwrap_or_default();
+    let mut lines = rest.lines().map(str::trim);
+    match lines.next() {
+        None => Vec::new(),
+        Some("") => lines
+            .map_while(|it| it.strip_prefix("repo")?.split_once(": "))
+            .map(|(number, value)| (number.parse().ok(), value))
+            .collect(),
+        Some(value) => vec![(None, value)],
     }
 }
 

@@ -475,3 +475,20 @@ fn only_an_explicit_result_of_verify_counts() {
         assert_eq!(found.as_deref(), expected, "{report}");
     }
 }
+
+#[test]
+fn the_help_of_each_version_gives_the_value_of_an_option() {
+    for (help, expected) in [
+        ("\ndefault: posix\n", vec![]),
+        (
+            "\ncurrent: 2\n\ndeprecated name: retention-full\n",
+            vec![(None, "2")],
+        ),
+        (
+            "\ncurrent:\n  repo1: /a\n  repo2: /b\ndefault: /c\n",
+            vec![(Some(1), "/a"), (Some(2), "/b")],
+        ),
+    ] {
+        assert_eq!(super::repository::current_values(help), expected);
+    }
+}
