@@ -235,11 +235,11 @@ impl ArchiveReader {
             .unwrap_or(Timeline(1));
         let name = history_file(timeline);
         let text = match self.has_history(timeline) {
-            true => {
-                self.repository
-                    .read(&["repo-get", &self.repository_option, &self.path(&name)])
-                    .await?
-            }
+            true => self
+                .repository
+                .read(&["repo-get", &self.repository_option, &self.path(&name)])
+                .await
+                .map_err(|it| self.unreadable(&name, it))?,
             false => String::new(),
         };
         let history = parse_history(&text).map_err(|it| self.unreadable(&name, it))?;
