@@ -230,7 +230,17 @@ pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], 
     }});
     let mut settings = with_access(settings, record, rules, user);
     // The other sites of that cluster are not those of this one.
+    let sites = link::Links::of(&settings);
     settings.retain(|key, _| ![link::OWN_KEY, link::OTHERS_KEY].contains(&key.as_str()));
+    // Their slots would retain WAL until the disk is full.
+    if let Some(slots) = settings.get_mut("slots").and_then(Value::as_object_mut) {
+        slots.retain(|name, _| {
+            !sites
+                .others
+                .values()
+                .any(|it| link::slot(&it.name) == *name)
+        });
+    }
     primacy_config::scalar::patch(
         &mut settings,
         &patch.as_object().cloned().unwrap_or_default(),
