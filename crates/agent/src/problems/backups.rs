@@ -40,12 +40,15 @@ struct Subject {
     system: String,
     timeline: Timeline,
     is_primary: bool,
+    /// The cluster follows a linked site, which takes the backups. Its own repository only has to be usable after a promotion.
+    is_standby_site: bool,
     /// The known damage of its backups.
     damaged: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Reading {
+    needs_backup: bool,
     /// The last backup of the present data.
     last: Option<Backup>,
     /// The label of a later one that cannot be restored.
@@ -134,6 +137,7 @@ impl Backups {
             system,
             timeline,
             is_primary: status.role == Role::Primary,
+            is_standby_site: status.global.upstream_site().is_some(),
             damaged: status.global.backup.results.damaged.clone(),
         };
         let interval = match self.of_repository(status).is_empty() {
@@ -213,7 +217,9 @@ impl Backups {
             );
         }
         match &reading.last {
-            None if reading.error.is_some() || reading.broken.is_some() => {}
+            None if !reading.needs_backup
+                || reading.error.is_some()
+                || reading.broken.is_some() => {}
             None => report(
                 ProblemKind::BackupMissing,
                 scope,
@@ -330,6 +336,10 @@ impl Reading {
             catalog = catalog.examine(repository, &subject.damaged).await?;
         }
         self.error = (repository.require_writable(&catalog).await.err()).map(|it| it.to_string());
+        if subject.is_standby_site {
+            return Ok(());
+        }
+        self.needs_backup = true;
         let lineage = Lineage::of_server(server, subject.timeline).await?;
         self.last = catalog.current(&subject.system, &lineage).pop().cloned();
         self.broken = (catalog.broken_last(&subject.system, &lineage)).map(|it| it.label.clone());

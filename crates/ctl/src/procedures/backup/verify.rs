@@ -14,7 +14,7 @@ use primacy_postgres::backup::{Catalog, Repository, RestoredCopy, Target, utc};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::results;
+use super::{not_primary, results};
 use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
@@ -34,6 +34,13 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     let (progress, number) = (Progress::of(context), repository_number(&context.options)?);
     let directory = beside::directory(context, member, "verify")?;
     let cluster = member.refresh().await?;
+    // The repository of a former primary site ends at the switch.
+    if global_config(&cluster).upstream_site().is_some() {
+        return match context.options.is_set("if-due") {
+            true => Ok(()),
+            false => Err(not_primary(&cluster)),
+        };
+    }
     let (config, name) = (global_config(&cluster).backup, &member.config.name);
     let (repository, standby) = (
         member.repository().numbered(number),
