@@ -34,10 +34,14 @@ impl Salvages {
     pub(super) fn problems(&self, status: &StatusSnapshot, settings: &Settings) -> Vec<Problem> {
         let leader = (status.view.as_ref()).and_then(|it| it.leader_member()?.data.connection());
         let (host, port) = leader.map_or(("LEADER".into(), 5432), |it| (it.host, it.port));
+        let step = match status.global.standby_cluster {
+            // This cluster is read-only, and its superuser may not log in to the other site.
+            Some(_) => "Copy the directory to the primary's host in the other site. As postgres, run `psql -f load.sql`".into(),
+            None => format!("As postgres, run `{}`", settings.load_command(&host, port)),
+        };
         let load = format!(
-            ". As postgres, run `{}` there, take the rows that you need, and remove the directory. If other members have one of the same \
-             name, they overlap: use only the most complete",
-            settings.load_command(&host, port)
+            ". {step} there, take the rows that you need, and remove the directory. If other members have one of the same name, they \
+             overlap: use only the most complete"
         );
         let settled = self
             .found
