@@ -149,7 +149,8 @@ impl Machine {
         let (s, me) = (self.link_situation(now), &self.local.name);
         if let Some(name) = successor(&s).filter(|_| self.lease.is_held(now)) {
             let text = format!(
-                "{scope} stays read-only, because the site {name} has been promoted. To follow {name}, run `primacy demote-cluster {scope}`"
+                "{scope} stays read-only, because the site {name} has been promoted. To follow {name}, run `primacy demote-cluster {scope}`. \
+                 If {name} is lost, or its promotion was only a test, run `primacy promote-cluster {scope}` instead"
             );
             return Some((ProblemKind::SiteSuperseded, text));
         }
