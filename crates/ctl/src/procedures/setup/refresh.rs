@@ -49,6 +49,7 @@ pub(super) async fn refreshed(
         Choice::Reissue | Choice::Replace => {}
         Choice::Rekey => {
             rekey::require_pause(context, layout).await?;
+            rekey::protect_pause(context, layout).await?;
             stage = Stage::Rekeying;
         }
         Choice::BeginAgain => {

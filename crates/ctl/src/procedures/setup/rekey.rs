@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use primacy_client::global_config;
 use primacy_client::long_operation::Kind;
+use primacy_client::operations::config::{self, IfUnchanged};
 use primacy_client::operations::{claim, pause};
 use primacy_model::{Cluster, ConnUrl, Member};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::choice::Root;
 use super::files::replication_mapping;
@@ -26,6 +27,8 @@ use crate::procedures::steps::{Probe, Progress};
 
 /// Maximum time for an agent to save a pause that was just requested.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time to record the round in a store that may have no majority. It is longer than an election.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the end of the former sessions. The agent is stopped meanwhile.
 const SESSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two signals to these sessions. It is short, because clients are waiting.
@@ -146,6 +149,37 @@ async fn require_standby(
         member.patch_config(patch).await?;
     }
     Ok(Some(cluster))
+}
+
+/// Records the leader if the round continues in another pause than that of `rekey`. Otherwise, an early `resume` could make a second primary.
+///
+/// A failure is normal: the hosts with the former keys lose the store's majority during each round.
+pub(super) async fn protect_pause(context: &mut Context, layout: &Layout) -> Result<(), Failure> {
+    if layout.role == Role::Router || !layout.config().exists() {
+        return Ok(());
+    }
+    layout.load(context)?;
+    if layout.role == Role::Member
+        && pause::is_for_rekey(&cached_settings(LocalMember::of(context)?.data_dir()))
+    {
+        return Ok(());
+    }
+    let record = async {
+        let (remote, target) = (context.connect().ok()?, context.target().ok()?);
+        let cluster = remote.read(&target).await.ok()?;
+        let leader = cluster.leader_member().filter(|_| {
+            global_config(&cluster).pause && pause::rekeyed_leader(&cluster).is_none()
+        })?;
+        let patch = pause::before_rekey(leader, installed_authority(context).as_deref());
+        let patch = patch.as_object()?;
+        config::edit(&remote, &target, IfUnchanged::Skip, |it| {
+            it.extend(patch.clone())
+        })
+        .await
+        .ok()
+    };
+    let _ = timeout(RECORD_TIMEOUT, record).await;
+    Ok(())
 }
 
 /// Returns the subject of the CA with which this command verifies the members.
