@@ -192,8 +192,9 @@ impl Repository {
         let number = self.number.map(|it| format!("--repo={it}"));
         let mut arguments = vec!["info", "--output=json"];
         arguments.extend(number.as_deref());
-        let stanzas: Value =
-            serde_json::from_str(&self.read(&arguments).await?).unwrap_or_default();
+        // With a wrong passphrase, pgBackRest quotes random bytes without escaping them.
+        let text = self.read(&arguments).await?.replace(char::is_control, " ");
+        let stanzas: Value = serde_json::from_str(&text).unwrap_or_default();
         Ok(stanzas[0].clone())
     }
 
@@ -207,8 +208,17 @@ impl Repository {
                 let reason = status["message"]
                     .as_str()
                     .unwrap_or("its output cannot be read: version 2.33 or later is needed");
+                let is_garbled = ["[FormatError]", "[CryptoError]"]
+                    .iter()
+                    .any(|it| reason.starts_with(it));
+                let cause = match is_garbled {
+                    true => {
+                        "the passphrase (cipher-pass) in pgbackrest.conf is wrong or missing, or the repository is damaged. "
+                    }
+                    false => "",
+                };
                 Err(Error::NotPossible(format!(
-                    "pgbackrest: {}",
+                    "{cause}pgbackrest: {}",
                     summary(reason)
                 )))
             }
