@@ -108,7 +108,7 @@ impl Server {
             former_primary: files.former_primary,
             upstream_hosts: self.memory(|memory| {
                 memory.host_order.take_if(|_| !files.recovery_signal);
-                memory.host_order.as_ref().map(|it| it.addresses())
+                memory.host_order.as_ref().map(|it| it.responding_hosts())
             }),
             archive_failure: self
                 .memory(|memory| Some(memory.failing_archive.as_ref()?.failure.clone())),

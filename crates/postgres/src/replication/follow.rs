@@ -44,7 +44,7 @@ impl Server {
             .await?
             .unwrap_or(crate::MAX_MAJOR);
         self.watch_hosts(target.primary.as_ref(), major);
-        // The next pass tries again, and the comparison works without a session.
+        // The comparison must work without a session. `wal_receiver_timeout` then ends the receiver.
         let _ = self.leave_lost_host(deadline).await;
         let wanted = standby_settings(&settings, &self.as_started(target), major);
         let data_dir = settings.data_dir.clone();

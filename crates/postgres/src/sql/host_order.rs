@@ -49,8 +49,10 @@ impl HostOrder {
         }
     }
 
-    pub(crate) fn addresses(&self) -> Vec<(String, u16)> {
-        self.current.borrow().0.addresses()
+    pub(crate) fn responding_hosts(&self) -> Vec<(String, u16)> {
+        let (order, silent) = &*self.current.borrow();
+        let addresses = order.addresses().into_iter();
+        addresses.dropping_back(*silent).collect()
     }
 
     pub(crate) fn has_silent_host(&self) -> bool {
