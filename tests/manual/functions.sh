@@ -171,8 +171,9 @@ undisturbed() {
 # The same, but one transaction of the application's only connection may have failed.
 disturbed_once() {
     healthy
-    # psql prints several lines for a lost connection. The server's error may precede them.
-    (($(grep -cE 'ERROR:|FATAL:|psql: error: connection to server at' /mnt/errors) <= 1 && $(grep -c 'was lost$' /mnt/errors) <= 1)) ||
+    # psql prints several lines for a lost connection. The server's error may precede them, and PgBouncer adds its own.
+    (($(grep -v 'server conn crashed' /mnt/errors | grep -cE 'ERROR:|FATAL:|psql: error: connection to server at') <= 1 &&
+        $(grep -c 'was lost$' /mnt/errors) <= 1)) ||
         fail "the application has seen: $(< /mnt/errors)"
 }
 
