@@ -99,13 +99,16 @@ async fn a_copy_begins_again_by_force_and_without_its_agent_or_source_as_root() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_leaves_a_hung_tablespace_as_root() -> Result<()> {
-    let cluster = members(2).start().await?;
+    let parameters = json!({"parameters": {"allow_in_place_tablespaces": "on"}});
+    let cluster = members(2)
+        .merge_dynamic("postgresql", &parameters)
+        .start()
+        .await?;
     let leader = cluster.wait_healthy().await?;
     // The members share one file system, so each needs the tablespace within its own data directory.
     let directory = cluster.agents[leader].data_dir().join("pg_tblspc");
     let disk = Disk::mount_file(&directory, 64, cluster.scratch().account())?;
     let statements = [
-        "SET allow_in_place_tablespaces = on",
         "CREATE TABLESPACE other LOCATION ''",
         "CREATE TABLE dirty TABLESPACE other AS SELECT 1",
     ];
