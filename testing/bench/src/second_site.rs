@@ -15,10 +15,10 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
     println!(
         "| lost host | new leader after, s | WAL in the second site after, s |\n|---|---:|---:|"
     );
-    for _ in 0..options.faults {
+    for run in 0..options.faults {
         let logs = format!("/var/tmp/primacy-bench-sites-{}", std::process::id());
         let mut hosts = Hosts::new(&options.executable, logs.as_ref()).await?;
-        let result = lose_both_leaders(&mut hosts).await;
+        let result = lose_both_leaders(&mut hosts, run % 2 == 0).await;
         match result {
             Ok(()) => std::fs::remove_dir_all(&logs)?,
             Err(_) => hosts.keep_logs().await?,
@@ -28,7 +28,8 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
     Ok(())
 }
 
-async fn lose_both_leaders(hosts: &mut Hosts) -> Result<()> {
+/// With `loses_last_host`, the lost primary is the last host of `standby_cluster.host`.
+async fn lose_both_leaders(hosts: &mut Hosts, loses_last_host: bool) -> Result<()> {
     hosts
         .create_cluster(&"init member member witness".parse()?)
         .await?;
@@ -41,8 +42,16 @@ async fn lose_both_leaders(hosts: &mut Hosts) -> Result<()> {
         hosts.install(host).await?;
         hosts.invite(inviter, host, role, "").await?;
     }
+    let mut shop = SHOP;
+    if loses_last_host {
+        hosts
+            .run(shop[0], "primacy switchover --force")
+            .await?
+            .success()?;
+        shop.swap(0, 1);
+    }
     poll("the promise of a fast failover", async || {
-        let failover = &hosts.check(SHOP[1]).await?["failover"];
+        let failover = &hosts.check(shop[1]).await?["failover"];
         ensure!(
             failover["seconds"].as_u64().is_some_and(|it| it <= 2),
             "{failover}"
@@ -50,7 +59,7 @@ async fn lose_both_leaders(hosts: &mut Hosts) -> Result<()> {
         Ok(())
     })
     .await?;
-    for (name, [leader, successor, _]) in [("primary", SHOP), ("standby leader", WEST)] {
+    for (name, [leader, successor, _]) in [("primary", shop), ("standby leader", WEST)] {
         let lost = Instant::now();
         hosts.cut_power(&[leader]).await?;
         let after = async |host: Host, command: String| -> Result<Duration> {
@@ -69,7 +78,7 @@ async fn lose_both_leaders(hosts: &mut Hosts) -> Result<()> {
         )
         .await?;
         after(
-            SHOP[1],
+            shop[1],
             format!("psql -U postgres -c 'CREATE TABLE after_{leader} ()'"),
         )
         .await?;
