@@ -177,11 +177,16 @@ impl Choice {
             .filter(is_recovering)
             .cloned()
             .collect();
+        // A primary may be lost before it writes `/history`. Then nothing shows where its timeline left an earlier one.
+        let has_ended = |timeline| (cluster.own_history().iter()).any(|it| it.timeline == timeline);
         for other in &others {
             let names = match own.filter(|own| own.end() >= other.end()) {
                 None => &mut choice.ahead,
                 Some(own) if own.has_diverged || other.has_diverged => &mut choice.different,
                 Some(_) if is_replaying(other) => &mut choice.replaying,
+                Some(own) if other.timeline < own.timeline && !has_ended(other.timeline) => {
+                    &mut choice.different
+                }
                 Some(_) => continue,
             };
             names.push(other.member.name.clone());

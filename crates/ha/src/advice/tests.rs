@@ -59,6 +59,11 @@ fn the_advice_is_the_longest_wal_of_the_last_history() {
             ("pg2", 1000, "pg3", "pg1"),
         ),
         (
+            "a promotion that is not in the history",
+            leaderless([Some((1, 900)), Some((2, 2000)), Some((3, 2500))]),
+            ("pg3", 0, "pg2", ""),
+        ),
+        (
             "a lost promotion",
             leaderless([None, Some((2, 3000)), Some((2, 1500))]).with(diverged),
             ("pg3", 500, "pg2", "pg1"),
