@@ -90,6 +90,14 @@ impl<'a> Wal<'a> {
         all
     }
 
+    /// Returns whether this WAL may have left the shorter `other` at a promotion that `/history` lacks. Two such promotions can even
+    /// choose the same timeline.
+    fn may_have_left(&self, other: &Self, cluster: &Cluster) -> bool {
+        let is_unrecorded = cluster.timeline().is_some_and(|it| it < self.timeline);
+        (is_unrecorded || other.timeline < self.timeline)
+            && (cluster.own_history().iter()).all(|it| it.timeline != other.timeline)
+    }
+
     fn end(&self) -> (Timeline, Lsn) {
         (self.timeline, self.position)
     }
@@ -177,16 +185,12 @@ impl Choice {
             .filter(is_recovering)
             .cloned()
             .collect();
-        // A primary may be lost before it writes `/history`. Then nothing shows where its timeline left an earlier one.
-        let has_ended = |timeline| (cluster.own_history().iter()).any(|it| it.timeline == timeline);
         for other in &others {
             let names = match own.filter(|own| own.end() >= other.end()) {
                 None => &mut choice.ahead,
                 Some(own) if own.has_diverged || other.has_diverged => &mut choice.different,
                 Some(_) if is_replaying(other) => &mut choice.replaying,
-                Some(own) if other.timeline < own.timeline && !has_ended(other.timeline) => {
-                    &mut choice.different
-                }
+                Some(own) if own.may_have_left(other, cluster) => &mut choice.different,
                 Some(_) => continue,
             };
             names.push(other.member.name.clone());

@@ -64,6 +64,11 @@ fn the_advice_is_the_longest_wal_of_the_last_history() {
             ("pg3", 0, "pg2", ""),
         ),
         (
+            "two such promotions",
+            leaderless([None, Some((3, 2200)), Some((3, 2500))]),
+            ("pg3", 0, "pg2", "pg1"),
+        ),
+        (
             "a lost promotion",
             leaderless([None, Some((2, 3000)), Some((2, 1500))]).with(diverged),
             ("pg3", 500, "pg2", "pg1"),
