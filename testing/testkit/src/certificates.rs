@@ -22,21 +22,21 @@ pub struct Certificates {
 
 impl Certificates {
     pub fn issue(scratch: &Scratch) -> Result<Self> {
-        Self::issue_for(scratch, Ipv4Addr::LOCALHOST)
+        Self::issue_for(scratch, &[Ipv4Addr::LOCALHOST])
     }
 
-    /// Creates certificates for servers at this address.
-    pub(crate) fn issue_for(scratch: &Scratch, address: Ipv4Addr) -> Result<Self> {
+    /// Creates certificates for servers at these addresses.
+    pub(crate) fn issue_for(scratch: &Scratch, addresses: &[Ipv4Addr]) -> Result<Self> {
         let directory = scratch.path().join("certificates");
         scratch.account().create_dir(&directory)?;
         let own = Self { directory };
         for name in ["ca", "member", "client"] {
-            own.make(scratch, name, address)?;
+            own.make(scratch, name, addresses)?;
         }
         Ok(own)
     }
 
-    fn make(&self, scratch: &Scratch, name: &str, address: Ipv4Addr) -> Result<()> {
+    fn make(&self, scratch: &Scratch, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         let (certificate, key) = (
             self.file(&format!("{name}.pem")),
             self.file(&format!("{name}-key.pem")),
@@ -54,7 +54,8 @@ impl Certificates {
                 "-CAkey",
                 &self.file("ca-key.pem"),
             ]);
-            command.args(["-addext", &format!("subjectAltName=IP:{address}")]);
+            let names = Vec::from_iter(addresses.iter().map(|it| format!("IP:{it}")));
+            command.args(["-addext", &format!("subjectAltName={}", names.join(","))]);
             command.args(["-addext", "basicConstraints=critical,CA:FALSE"]);
         }
         let output = command.output().context("cannot run openssl")?;

@@ -332,14 +332,17 @@ impl ClusterBuilder {
             Some(network) => network.addresses(),
             None => "127.0.0.1/32".to_owned(),
         };
+        let machines = (network.iter())
+            .flat_map(|it| (0..it.machines()).map(|index| Some(it.machine(index).clone())));
+        let addresses = Vec::from_iter(machines.chain([None]).map(|it| address_of(&it)));
         let certificates = match self.with_certificates {
-            true => Some(Certificates::issue(&scratch)?),
+            true => Some(Certificates::issue_for(&scratch, &addresses)?),
             false => None,
         };
         let store_certificates = match (&certificates, self.encrypted_store) {
             (_, false) => None,
             (Some(certificates), true) => Some(certificates.clone()),
-            (None, true) => Some(Certificates::issue(&scratch)?),
+            (None, true) => Some(Certificates::issue_for(&scratch, &addresses)?),
         };
         let restapi = certificates.as_ref().map(Certificates::restapi);
         let ctl = certificates.as_ref().map(Certificates::ctl);

@@ -63,7 +63,7 @@ impl KubernetesCluster {
         );
         let scratch = Scratch::new()?;
         let cluster = KubernetesCluster {
-            certificates: Certificates::issue_for(&scratch, host)?,
+            certificates: Certificates::issue_for(&scratch, &[host])?,
             etcd,
             host,
             port: free_port(&None)?,
