@@ -77,6 +77,7 @@ pub(crate) fn data(
             .divergence
             .suspicion()
             .is_some_and(|(rule, _)| rule == Rule::RaceDiverged)
+            || memory.divergence.was_found()
             || memory.own_wal.may_be_overwritten(),
         is_restore: server.restore && !memory.start.copied && global.standby_cluster.is_none(),
         seals: seals(local, server),
