@@ -6,8 +6,8 @@ use std::time::Duration;
 use itertools::Itertools;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
-    Comparison, DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot,
-    PROMOTION_WAKE_INTERVAL, Source, StartOptions, StopMode, StopReason, Upstream,
+    CatchUp, Comparison, DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot,
+    PROMOTION_WAKE_INTERVAL, Replay, Source, StartOptions, StopMode, StopReason, Upstream,
     ends_promotion_blockers,
 };
 use primacy_model::{ControlData, ControlState, CustomBootstrap, Lsn, PendingRestart, chain};
@@ -84,6 +84,7 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
     match perform(&job, &context).await {
         Ok(report) => report,
         Err(_) if context.cancel.is_cancelled() => JobReport::Cancelled,
+        Err(postgres::Error::SuccessorLags { backlog }) => JobReport::StopPostponed { backlog },
         Err(error) => JobReport::Failed(chain(&error)),
     }
 }
@@ -403,7 +404,28 @@ async fn stop(
         if let Some(hold) = &hold {
             hold.drain(&context.lease).await;
         }
+        // Nothing undoes `before_stop`, which may have disconnected the applications. A failing lease needs its rest for the shutdown.
+        if context.is_optional
+            && context.server.settings().before_stop.is_none()
+            && matches!(
+                *context.lease.borrow(),
+                Lease::Held {
+                    failing_since: None,
+                    ..
+                }
+            )
+        {
+            let (successors, deadline) = (
+                &context.stop_policy.successors,
+                within(CatchUp::LAST_REPLAY_TIMEOUT),
+            );
+            context
+                .server
+                .await_successor(successors, Replay::MIN_BACKLOG, deadline)
+                .await?;
+        }
         context.notify_coordinator(before).await;
+        Ok(())
     };
     let stop = context
         .server

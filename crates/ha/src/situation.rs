@@ -24,7 +24,7 @@ use crate::rules::Rule;
 use crate::seal::{SealAnswers, SealProgress};
 use crate::server::state::{JobInFlight, StartProgress};
 use crate::slots::state::SlotsProgress;
-use crate::switchover::catch_up::CatchUp;
+use crate::switchover::catch_up::{CatchUp, Postponements};
 use crate::time::Moment;
 use crate::upgrade::state::UpgradeProgress;
 use crate::watchdog::state::WatchdogProgress;
@@ -119,6 +119,7 @@ pub struct Memory {
     pub demotion: Option<Demotion>,
     /// The wait for the candidates of a switchover.
     pub catch_up: Option<CatchUp>,
+    pub postponements: Option<Postponements>,
     pub fence: FenceState,
     pub watchdog: WatchdogProgress,
     /// Set when the agent is shutting down.
@@ -170,6 +171,7 @@ impl Default for Memory {
             bootstrapping: None,
             demotion: None,
             catch_up: None,
+            postponements: None,
             fence: FenceState::default(),
             watchdog: WatchdogProgress::default(),
             shutdown: None,

@@ -109,7 +109,7 @@ impl Server {
             successors: Successors::Itself,
         };
         tokio::select! {
-            stopped = self.stop_announced(stop, &policy, async {}) => stopped.map(drop)?,
+            stopped = self.stop_announced(stop, &policy, async { Ok(()) }) => stopped.map(drop)?,
             () = until.cancel.cancelled() => return Err(Error::Cancelled { what: "the rewind".into() }),
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }

@@ -379,6 +379,15 @@ impl World {
             Duration::ZERO
         };
         self.later(run, delay, move |world| {
+            let is_optional = world
+                .machine(node)
+                .and_then(|it| it.job())
+                .is_some_and(|it| it.is_optional);
+            // A long checkpoint stands for a bulk write, with which the candidate falls behind again.
+            if is_optional && delay > Duration::from_millis(1_700) && world.servers[node].writable()
+            {
+                return world.done(run, JobReport::StopPostponed { backlog: 1 << 20 });
+            }
             world.stop_server(node, mode == StopMode::Fast);
             world.poll_stop(run, until, false);
         });

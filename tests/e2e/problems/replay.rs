@@ -9,14 +9,14 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use super::*;
 use crate::silent_primary::Scenario;
 
-/// Stops a process of a standby, until the returned function is called.
+/// Stops a process of a server, until the returned function is called.
 async fn freeze(
     cluster: &TestCluster,
-    standby: usize,
+    member: usize,
     process: &str,
 ) -> Result<impl FnOnce() + use<>> {
     let query = format!("SELECT pid::text FROM pg_stat_activity WHERE backend_type = '{process}'");
-    let pid = sql::text(cluster.agents[standby].postgres_port, &query).await?;
+    let pid = sql::text(cluster.agents[member].postgres_port, &query).await?;
     let pid = Pid::from_raw(pid.parse()?);
     processes::signal(pid, Signal::SIGSTOP);
     Ok(move || processes::signal(pid, Signal::SIGCONT))
@@ -106,6 +106,29 @@ async fn a_switchover_waits_for_replay_while_the_primary_writes() -> Result<()> 
         "Successfully",
     )
     .await?;
+    cluster.wait_healthy().await?;
+    cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bulk_write_during_the_checkpoint_postpones_the_stop() -> Result<()> {
+    let cluster = pair().failover(Failover::Lease).start().await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let end_checkpoint = freeze(&cluster, old, "checkpointer").await?;
+    let switchover = run(&cluster, "switchover --force --max-downtime 5");
+    let bulk_write = async {
+        wait_logged(&cluster, old, "switchover: demoting myself").await?;
+        let thaw = fall_behind(&cluster, old, 1 - old).await?;
+        end_checkpoint();
+        Ok(thaw)
+    };
+    let ((_, text), thaw) = tokio::try_join!(switchover, bulk_write)?;
+    contains(&text, "Switchover failed")?;
+    wait_printed(&cluster, "why --limit 1000", "behind again").await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    thaw();
+    ensure!(cluster.wait_healthy().await? == old);
+    wait_printed(&cluster, "switchover --force", "Successfully").await?;
     cluster.wait_healthy().await?;
     cluster.finish(TestCluster::collect([writer]).await?).await
 }

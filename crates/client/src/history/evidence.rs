@@ -187,12 +187,13 @@ impl LeadershipEnd<'_> {
         let started = self
             .last(Some(from), is!(Event::ServerStarted), self.lost)
             .map(|it| it.at);
+        let postponed = own(is!(Event::StopPostponed)).map(|it| it.at);
         let is_stop =
             |it: &JournalRecord| is!(Event::Stopping { .. })(it) || cites(it, Rule::LeaseExpired);
         let stop = self
             .of(Some(from))
-            .find(|it| Some(it.at) > started && is_stop(it))
-            .or(own(is_stop))
+            .find(|it| Some(it.at) > started.max(postponed) && is_stop(it))
+            .or(own(is_stop).filter(|it| Some(it.at) > postponed))
             .or(own(is!(Event::Releasing { .. })));
         let expired = self.before.iter().rev().find_map(|it| match it.event {
             Some(Event::LeaseExpired { ttl }) => Some(ttl),

@@ -15,6 +15,7 @@ use crate::decision::{
 use crate::lease::state::Lease;
 use crate::operation::state::PendingOperation;
 use crate::server::state::JobInFlight;
+use crate::switchover::catch_up::Postponements;
 use crate::time::Moment;
 use crate::{bootstrap, promotion, replication, server};
 
@@ -204,10 +205,21 @@ impl Machine {
             let names = replication::names_by_sync(&self.global, &self.local.name, cluster);
             self.memory.sync.managed = Some(names);
         }
-        let is_optional = matches!(
-            (&job, &self.memory.operation),
-            (Job::Restart { .. }, Some(PendingOperation::Restart { .. }))
-        );
+        let is_optional = match job {
+            Job::Restart { .. } => matches!(
+                self.memory.operation,
+                Some(PendingOperation::Restart { .. })
+            ),
+            Job::Stop {
+                reason: StopReason::Demotion(DemotionMode::Graceful),
+                ..
+            } => self
+                .memory
+                .catch_up
+                .as_ref()
+                .is_some_and(|it| it.may_postpone),
+            _ => false,
+        };
         // The options do not depend on the time of day.
         let start_options =
             server::start_options(&self.situation(None, now, Timestamp::UNIX_EPOCH));
@@ -367,6 +379,9 @@ impl Machine {
                 }
                 _ => self.retry_later(now),
             },
+            Job::Stop { .. } if matches!(report, JobReport::StopPostponed { .. }) => {
+                self.stop_postponed()
+            }
             Job::Stop { reason, .. } => {
                 self.stopped(reason, report, now, actions);
                 self.report_last_position(&job, actions);
@@ -450,6 +465,25 @@ impl Machine {
     pub(crate) fn call_waiting(&mut self, actions: &mut Vec<Action>) {
         if let Some(event) = self.callbacks.when_ready.take() {
             actions.push(Action::Callback(event, self.memory.role.for_callbacks()));
+        }
+    }
+
+    /// Continues as the primary, unless the loss of the lease has begun another demotion meanwhile.
+    fn stop_postponed(&mut self) {
+        let memory = &mut self.memory;
+        if memory
+            .demotion
+            .take_if(|it| it.mode == DemotionMode::Graceful)
+            .is_some()
+        {
+            memory.state = State::Running;
+        }
+        memory.catch_up = None;
+        if let Some(request) = self.view.as_ref().and_then(|it| it.failover.as_ref()) {
+            memory.postponements = Some(Postponements {
+                request: request.version,
+                count: Postponements::of(memory, request) + 1,
+            });
         }
     }
 

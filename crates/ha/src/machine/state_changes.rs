@@ -266,6 +266,10 @@ impl Machine {
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),
+            JobReport::StopPostponed { backlog } => format!(
+                "postponed, because the candidate is {} behind again",
+                primacy_model::readable_size(*backlog)
+            ),
             JobReport::Cancelled => "cancelled".into(),
             JobReport::RewindFailed(reason)
             | JobReport::RestartRefused(reason)
@@ -275,8 +279,11 @@ impl Machine {
         };
         let took = now.since(job.since).as_secs_f64();
         let text = format!("{}: {came}, after {took:.1} s", job.job.name());
-        let event = matches!((&job.job, report), (Job::Promote, JobReport::Done))
-            .then_some(JournalEvent::Promoted);
+        let event = match (&job.job, report) {
+            (Job::Promote, JobReport::Done) => Some(JournalEvent::Promoted),
+            (_, JobReport::StopPostponed { .. }) => Some(JournalEvent::StopPostponed),
+            _ => None,
+        };
         self.record_event(JournalKind::Result, (text, event), now, wall, actions);
     }
 

@@ -12,7 +12,7 @@ use crate::time::Moment;
 pub struct JobInFlight {
     pub job: Job,
     pub since: Moment,
-    /// A restart that an operator or a schedule requested. The server can run without it, so it may be refused.
+    /// The server can run without this job: a requested restart may be refused, and the stop for a switchover may be postponed.
     pub is_optional: bool,
     pub start_options: StartOptions,
     /// Cancellation was requested.

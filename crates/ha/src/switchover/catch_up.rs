@@ -16,7 +16,7 @@ use crate::race::state::PeerReport;
 use crate::reasons::Reasons;
 use crate::replay::{Replay, ReplayMeter};
 use crate::sites;
-use crate::situation::{Situation, StoreView};
+use crate::situation::{Memory, Situation, StoreView};
 use crate::time::Moment;
 
 /// Minimum time to wait for a backlog that does not shrink. A longer wait would let it grow.
@@ -31,6 +31,24 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two passes of a long wait.
 const MAX_INTERVAL: Duration = Replay::SHORT;
+/// Maximum number of postponed stops for one request. Each has delayed the routers' clients.
+const MAX_POSTPONEMENTS: u32 = 2;
+
+/// The stops for one request that ended before the signal, because clients had written a new backlog during the checkpoint or the drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Postponements {
+    pub(crate) request: Version,
+    pub(crate) count: u32,
+}
+
+impl Postponements {
+    pub(crate) fn of(memory: &Memory, request: &FailoverRequest) -> u32 {
+        let known = memory
+            .postponements
+            .filter(|it| it.request == request.version);
+        known.map_or(0, |it| it.count)
+    }
+}
 
 /// What the leader has seen of the candidates since a switchover became due.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,6 +59,8 @@ pub struct CatchUp {
     possible_at: Moment,
     candidates: BTreeMap<MemberName, Progress>,
     pub(super) verdict: Verdict,
+    /// The stop is postponed if the candidates fall behind again before the signal.
+    pub(crate) may_postpone: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -71,6 +91,9 @@ struct Progress {
 }
 
 impl CatchUp {
+    /// Maximum time for a candidate to replay the WAL of the checkpoint and the drain. The routers hold their clients meanwhile.
+    pub const LAST_REPLAY_TIMEOUT: Duration = Duration::from_secs(1);
+
     /// Returns the state with the reports of this pass, or `None` unless this primary has a switchover to perform.
     pub(crate) fn next(s: &Situation<'_>) -> Option<CatchUp> {
         let StoreView::Seen(cluster) = s.store else {
@@ -118,6 +141,7 @@ impl CatchUp {
             possible_at: s.now,
             candidates: BTreeMap::new(),
             verdict: Verdict::Ready,
+            may_postpone: false,
         });
         state.possible_at = s.now;
         for &(name, report) in &able {
@@ -126,7 +150,16 @@ impl CatchUp {
                 .or_insert_with(|| Progress::new(s.now))
                 .observe(name, report, s.wal(), s.now);
         }
-        state.verdict = state.judge(s, cluster, request, &able);
+        let postponed = Postponements::of(s.memory, request);
+        state.verdict = match postponed > MAX_POSTPONEMENTS {
+            true => Verdict::Refuse(format!(
+                "the candidate fell behind {postponed} times just before the stop, so its replay may exceed max_downtime"
+            )),
+            false => state.judge(s, cluster, request, &able),
+        };
+        state.may_postpone = state.verdict == Verdict::Ready
+            && (postponed < MAX_POSTPONEMENTS || request.max_downtime.is_some())
+            && able.iter().any(|(_, it)| !it.replay.is_blocked());
         Some(state)
     }
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use primacy_model::{Cluster, FailoverRequest, ScheduledAt};
 
 use self::candidates::possible_for;
-use self::catch_up::Verdict;
+use self::catch_up::{Postponements, Verdict};
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::reasons::{Reasons, RuleResult};
@@ -126,7 +126,8 @@ fn due(s: &Situation<'_>, request: &FailoverRequest) -> Due {
         .memory
         .catch_up
         .as_ref()
-        .is_some_and(|it| it.is_for(request));
+        .is_some_and(|it| it.is_for(request))
+        || Postponements::of(s.memory, request) > 0;
     if late.unsigned_abs() > stale && !has_begun {
         return Due::Unusable(format!(
             "the scheduled time {timestamp} passed {:.0} s ago while no leader could act on it, more than {} s",

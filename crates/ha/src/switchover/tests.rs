@@ -296,6 +296,32 @@ fn switchover_catch_up_outlasts_a_recovery_conflict() {
 }
 
 #[test]
+fn a_stop_is_postponed_twice_or_until_the_limit_refuses() {
+    let limit = Some(Duration::from_secs(5));
+    for (count, max_downtime, stops, may_postpone) in [
+        (0, None, true, true),
+        (1, None, true, true),
+        (2, None, true, false),
+        (2, limit, true, true),
+        (3, limit, false, false),
+    ] {
+        let mut w = to_pg2().peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+        let request = w.cluster.failover.as_mut().unwrap();
+        request.max_downtime = max_downtime;
+        w.memory.postponements = Some(crate::Postponements {
+            request: request.version,
+            count,
+        });
+        let catch_up = w.inspect(crate::CatchUp::next).unwrap();
+        assert_eq!(
+            catch_up.may_postpone, may_postpone,
+            "{count} {max_downtime:?}"
+        );
+        assert_eq!(end_of_wait(w, |_, _| ()), (0, stops));
+    }
+}
+
+#[test]
 fn a_switchover_ends_with_a_leader_that_is_lost_during_its_wait() {
     let mut before = to_pg2().cluster;
     let mut world = World::unlocked("pg2").failover(Some("pg1"), Some("pg2"));

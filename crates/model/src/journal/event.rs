@@ -45,6 +45,8 @@ pub enum JournalEvent {
     Stopping {
         is_switchover: bool,
     },
+    /// The last `Stopping` had no effect.
+    StopPostponed,
     Releasing {
         wal_end: Option<Lsn>,
     },

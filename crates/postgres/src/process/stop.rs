@@ -13,6 +13,7 @@
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
 mod hang;
+mod replay;
 mod standbys;
 
 use std::collections::BTreeMap;
@@ -169,17 +170,17 @@ impl Server {
     ///
     /// Cancel safety: dropping the future does not undo a shutdown that has begun.
     pub async fn stop(&self, request: StopRequest) -> Result<Stopped, Error> {
-        self.stop_announced(request, &StopPolicy::default(), async {})
+        self.stop_announced(request, &StopPolicy::default(), async { Ok(()) })
             .await
     }
 
     /// Like [`Server::stop`], but awaits `announcement` after the checkpoint and `before_stop`, just before a running server is signaled.
-    /// `announcement` needs its own timeout.
+    /// `announcement` needs its own timeout. If it fails, the server keeps running.
     pub async fn stop_announced(
         &self,
         request: StopRequest,
         policy: &StopPolicy,
-        announcement: impl Future<Output = ()>,
+        announcement: impl Future<Output = Result<(), Error>>,
     ) -> Result<Stopped, Error> {
         let mut events = Events {
             sender: request.events.clone(),
@@ -223,7 +224,7 @@ impl Server {
         };
         let watch = HangWatch::new(self, identity, policy);
         self.before_signal(&request, &watch).await;
-        announcement.await;
+        announcement.await?;
         let senders = match request.mode {
             StopMode::Fast => {
                 let keeping = self.begin_keeping_wal(Instant::now() + SENDERS_TIMEOUT);
