@@ -71,6 +71,12 @@ impl MemberApi {
         *self.client.write() = other.client.into_inner();
     }
 
+    /// Returns the subject of the CA that verifies the members.
+    pub async fn authority(&self) -> Option<String> {
+        let client = self.client.read().clone();
+        client.authority(Instant::now() + REQUEST_TIMEOUT).await
+    }
+
     /// Sends a request to a member. A non-empty `endpoint` replaces the path of its `api_url`.
     ///
     /// # Errors

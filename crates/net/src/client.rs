@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::body::{CollectError, collect};
 use crate::connect::{connect, connect_at_once};
-use crate::tls::{CurrentTls, refused_by_peer};
+use crate::tls::{CertificateSource, CurrentTls, Roots, refused_by_peer};
 use crate::{KeepAlive, TlsClientOptions};
 
 /// Sent as `User-Agent`.
@@ -157,6 +157,17 @@ impl HttpClient {
     pub fn urgent(&self) -> Self {
         let Shared { options, tls, .. } = &*self.shared;
         Self::create(options.clone(), Arc::clone(tls), true)
+    }
+
+    /// Returns the subject of the first CA in the file that verifies servers, if it can be read by the deadline.
+    pub async fn authority(&self, deadline: Instant) -> Option<String> {
+        let Roots::File(path) = &self.shared.options.tls.roots else {
+            return None;
+        };
+        let chain = CertificateSource::File(path.clone())
+            .validities(&[], deadline)
+            .await;
+        Some(chain.ok()?.into_iter().next()?.subject)
     }
 
     fn create(options: ClientOptions, tls: Arc<CurrentTls>, is_urgent: bool) -> Self {

@@ -92,8 +92,9 @@ impl Api {
         edited: &mut Map<String, Value>,
     ) -> Result<(), Answer> {
         let refused = |reason: String| Answer::text(409, format!("{reason}. Nothing was changed"));
+        let authority = self.peers().authority(Instant::now() + ASK_TIMEOUT).await;
         let Some(RequiredLeader { member, refusal }) =
-            review_edit(cluster, edited).map_err(refused)?
+            review_edit(cluster, edited, authority.as_deref()).map_err(refused)?
         else {
             return Ok(());
         };

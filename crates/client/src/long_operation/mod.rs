@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use self::Kind::{Drill, Rekey, Restore, RollingRestart, SiteSwitchover, StoreMigration, Upgrade};
 use crate::global_config;
-use crate::operations::pause::{REKEY, is_for_restore, rekeyed_leader};
+use crate::operations::pause::{REKEY, is_for_restore, rekeyed_leader, replaced_authority};
 
 /// The key of the configuration that has the [`Claim`].
 const CLAIM: &str = "x-primacy-operation";
@@ -245,10 +245,15 @@ pub struct RequiredLeader {
 }
 
 /// Judges an operator's change of the configuration. If a pause begins or ends, it also removes the records of the last one from `edited`.
+/// `authority` is the CA with which this host verifies the members.
 ///
 /// # Errors
 /// The change ends a pause that must last, or removes the record that protects it.
-pub fn review_edit(cluster: &Cluster, edited: &mut Map) -> Result<Option<RequiredLeader>, String> {
+pub fn review_edit(
+    cluster: &Cluster,
+    edited: &mut Map,
+    authority: Option<&str>,
+) -> Result<Option<RequiredLeader>, String> {
     let after = with_config(cluster, edited);
     let remaining = LongOperation::all(&after, Timestamp::MAX).collect_vec();
     let (was_paused, global) = (global_config(cluster).pause, global_config(&after));
@@ -258,6 +263,14 @@ pub fn review_edit(cluster: &Cluster, edited: &mut Map) -> Result<Option<Require
             // The restore of an earlier release ends its own pause with this change.
             Restore if ended.claim.is_none() && global.backup.discarded_timeline.is_none() => {}
             Restore => return Err(ended.refusal()),
+            // A response of the leader to this host does not show that the round is complete.
+            Rekey if authority.is_some() && authority == replaced_authority(cluster) => {
+                return Err(format!(
+                    "`primacy rekey` is not complete, and this host still has the former keys. {} \
+                     To continue without the hosts that have the new keys, run `primacy resume --abandon rekey`",
+                    Rekey.remedy()
+                ));
+            }
             Rekey => required = leader_before_rekey(cluster),
             StoreMigration => {
                 // A key without a lease is a placeholder or a copy, so the primary uses the other store.

@@ -121,6 +121,9 @@ fn who_may_end_a_pause() {
     let resume = json!({"pause": null});
     let old_restore = || cluster(json!({"pause": true, "backup": {"discarded_timeline": 1}}));
     let its_end = json!({"pause": null, "backup": {"discarded_timeline": null}});
+    let replacing = |authority| {
+        cluster(json!({"pause": true, REKEY: {"leader": "pg1", "authority": authority}}))
+    };
     let unlocked = |kind| Cluster {
         leader: None,
         ..owned_by(kind)
@@ -134,12 +137,15 @@ fn who_may_end_a_pause() {
         (old_restore(), &resume, "no"),
         (old_restore(), &its_end, "yes"),
         (owned_by(Rekey), &its_end, "if the leader responds"),
+        (replacing("own"), &resume, "no"),
+        (replacing("own"), &json!({"ttl": 40}), "yes"),
+        (replacing("other"), &resume, "if the leader responds"),
         (unlocked(Rekey), &resume, "if the leader responds"),
         (owned_by(StoreMigration), &resume, "if the leader responds"),
         (unlocked(StoreMigration), &resume, "no"),
         (owned_by(Drill), &json!({CLAIM: null}), "yes"),
     ] {
-        let verdict = match review_edit(&cluster, &mut patched(&cluster, change)) {
+        let verdict = match review_edit(&cluster, &mut patched(&cluster, change), Some("own")) {
             Ok(None) => "yes",
             Ok(Some(_)) => "if the leader responds",
             Err(_) => "no",
@@ -153,7 +159,7 @@ fn a_plain_pause_does_not_revive_an_operation() {
     for kind in [Restore, Rekey, StoreMigration] {
         let resumed = cluster(patched(&owned_by(kind), &json!({"pause": null})).into());
         let mut edited = patched(&resumed, &json!({"pause": true}));
-        review_edit(&resumed, &mut edited).unwrap();
+        review_edit(&resumed, &mut edited, None).unwrap();
         assert_eq!(Value::from(edited), json!({"pause": true}));
     }
 }

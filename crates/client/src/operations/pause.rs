@@ -62,7 +62,10 @@ pub(super) async fn reviewed(
     cluster: &Cluster,
     mut edited: Map,
 ) -> Result<Map, String> {
-    if let Some(RequiredLeader { member, refusal }) = review_edit(cluster, &mut edited)? {
+    let authority = remote.members.authority().await;
+    if let Some(RequiredLeader { member, refusal }) =
+        review_edit(cluster, &mut edited, authority.as_deref())?
+    {
         let response = remote.get(&member, "liveness", REQUEST_TIMEOUT).await;
         response.or(Err(refusal))?;
     }
@@ -75,8 +78,8 @@ pub fn before_rekey(leader: &Member, authority: Option<&str>) -> Value {
 }
 
 /// Returns the subject of the CA that an unfinished change of keys replaces. Release 0.4.0 records none.
-pub fn replaced_authority(settings: &Map) -> Option<&str> {
-    settings.get(REKEY).filter(|_| is_for_rekey(settings))?["authority"].as_str()
+pub(crate) fn replaced_authority(cluster: &Cluster) -> Option<&str> {
+    cluster.config.as_ref()?.value.get(REKEY)?["authority"].as_str()
 }
 
 /// Returns whether these settings, which an agent may have saved, are from an unfinished change of keys.

@@ -11,7 +11,6 @@ use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::procedures::pause::{set, wait_for};
-use crate::procedures::setup::rekey;
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
@@ -37,7 +36,6 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
     if pause {
         warn_before_maintenance(context, &remote, &cluster).await;
     } else {
-        rekey::require_new_keys(context, &cluster)?;
         require_resumable(&remote, &cluster)
             .await
             .map_err(Failure::Refused)?;

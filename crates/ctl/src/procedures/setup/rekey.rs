@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::choice::Root;
 use super::files::replication_mapping;
 use super::invitation::{Invitation, Role};
-use super::keys::{Authorities, Lasting, requested_lifetime, validity};
+use super::keys::{Authorities, Lasting, requested_lifetime};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{requirements, second_site};
@@ -145,7 +145,7 @@ async fn require_standby(
         .leader_member()
         .filter(|_| global_config(&cluster).pause)
     {
-        let patch = pause::before_rekey(leader, installed_authority(context).as_deref());
+        let patch = pause::before_rekey(leader, member.remote.members.authority().await.as_deref());
         member.patch_config(patch).await?;
     }
     Ok(Some(cluster))
@@ -170,7 +170,7 @@ pub(super) async fn protect_pause(context: &mut Context, layout: &Layout) -> Res
         let leader = cluster.leader_member().filter(|_| {
             global_config(&cluster).pause && pause::rekeyed_leader(&cluster).is_none()
         })?;
-        let patch = pause::before_rekey(leader, installed_authority(context).as_deref());
+        let patch = pause::before_rekey(leader, remote.members.authority().await.as_deref());
         let patch = patch.as_object()?;
         config::edit(&remote, &target, IfUnchanged::Skip, |it| {
             it.extend(patch.clone())
@@ -179,25 +179,6 @@ pub(super) async fn protect_pause(context: &mut Context, layout: &Layout) -> Res
         .ok()
     };
     let _ = timeout(RECORD_TIMEOUT, record).await;
-    Ok(())
-}
-
-/// Returns the subject of the CA with which this command verifies the members.
-fn installed_authority(context: &Context) -> Option<String> {
-    let text = std::fs::read_to_string(context.section("ctl")?["cacert"].as_str()?).ok()?;
-    Some(validity(&text).ok()?.subject)
-}
-
-/// Fails on a host that still has the replaced keys. A response of the leader to that host does not show that the round is complete.
-pub(crate) fn require_new_keys(context: &Context, cluster: &Cluster) -> Result<(), Failure> {
-    let replaced = (cluster.config.as_ref()).and_then(|it| pause::replaced_authority(&it.value));
-    if replaced.is_some() && replaced == installed_authority(context).as_deref() {
-        refuse!(
-            "`primacy rekey` is not complete, and this host still has the former keys. {} \
-             To continue without the hosts that have the new keys, run `primacy resume --abandon rekey`",
-            Kind::Rekey.remedy()
-        );
-    }
     Ok(())
 }
 
