@@ -26,6 +26,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum age of a member's status at the end of the trials. They take longer only if something hangs.
 const STATUS_MAX_AGE: Duration = Duration::from_secs(5);
+/// Minimum time of a response for which the agent has waited in vain for PostgreSQL.
+const LATE_RESPONSE: Duration = Duration::from_secs(1);
 /// Time between the two positions from which a rate of replay is calculated.
 const REPLAY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum characters of an error's body. A proxy may respond with a whole page.
@@ -281,6 +283,22 @@ fn with_dates(error: String) -> String {
 
 /// Returns the response to `GET /patroni`, and the seconds by which the member's clock is ahead.
 async fn request_status(
+    remote: &Remote,
+    member: &Member,
+) -> Result<(Value, Option<i64>), RequestError> {
+    let began = Instant::now();
+    loop {
+        let asked = Instant::now();
+        let (status, clock_offset) = request_status_once(remote, member).await?;
+        // An overloaded server misses single queries of its agent. After a refusal, the agent responds at once.
+        let is_late = status["state"] == "unknown" && asked.elapsed() >= LATE_RESPONSE;
+        if !is_late || began.elapsed() > RESPONSE_TIMEOUT + LATE_RESPONSE {
+            return Ok((status, clock_offset));
+        }
+    }
+}
+
+async fn request_status_once(
     remote: &Remote,
     member: &Member,
 ) -> Result<(Value, Option<i64>), RequestError> {
