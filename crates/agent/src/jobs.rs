@@ -84,7 +84,10 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
     match perform(&job, &context).await {
         Ok(report) => report,
         Err(_) if context.cancel.is_cancelled() => JobReport::Cancelled,
-        Err(postgres::Error::SuccessorLags { backlog }) => JobReport::StopPostponed { backlog },
+        Err(error @ postgres::Error::SuccessorLags { backlog }) => {
+            tracing::info!("the switchover is postponed: {error}");
+            JobReport::StopPostponed { backlog }
+        }
         Err(error) => JobReport::Failed(chain(&error)),
     }
 }

@@ -157,9 +157,12 @@ impl CatchUp {
             )),
             false => state.judge(s, cluster, request, &able),
         };
+        // Only the promotion ends a hold, so such a backlog would postpone each stop.
         state.may_postpone = state.verdict == Verdict::Ready
             && (postponed < MAX_POSTPONEMENTS || request.max_downtime.is_some())
-            && able.iter().any(|(_, it)| !it.replay.is_blocked());
+            && able
+                .iter()
+                .any(|(_, it)| !it.replay.is_held || it.replay.backlog < Replay::MIN_BACKLOG);
         Some(state)
     }
 

@@ -322,6 +322,18 @@ fn a_stop_is_postponed_twice_or_until_the_limit_refuses() {
 }
 
 #[test]
+fn a_small_backlog_behind_a_query_postpones_no_stop() {
+    let mut w = to_pg2().peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+    let report = w.peers.as_mut().and_then(|it| it.get_mut("pg2")?.as_mut());
+    report.unwrap().replay = crate::Replay {
+        backlog: 300_000,
+        is_held: true,
+        rates: None,
+    };
+    assert!(!w.inspect(crate::CatchUp::next).unwrap().may_postpone);
+}
+
+#[test]
 fn a_switchover_ends_with_a_leader_that_is_lost_during_its_wait() {
     let mut before = to_pg2().cluster;
     let mut world = World::unlocked("pg2").failover(Some("pg1"), Some("pg2"));
