@@ -107,6 +107,12 @@ pub async fn request(
         let (mut cancel, mut is_cancelled) = (pin!(cancel), false);
         let (mut deadline, mut report_at) = (Instant::now() + timeout, Instant::now());
         while Instant::now() < deadline {
+            if !is_cancelled && cancel.as_mut().now_or_never().is_some() {
+                is_cancelled = true;
+                progress(
+                    "Cancelling the switchover. It continues if the primary has already begun to stop.",
+                );
+            }
             sleep(POLL_INTERVAL).await;
             let current = remote.read(target).await.ok();
             let holder = current.as_ref().and_then(Cluster::leader_name);
@@ -136,7 +142,6 @@ pub async fn request(
                 report_at = Instant::now() + REPORT_INTERVAL;
                 progress(&crate::escape::line(&format!("waiting: {wait}")));
             }
-            is_cancelled = is_cancelled || cancel.as_mut().now_or_never().is_some();
             if is_cancelled {
                 // The response to the first request shows the result.
                 let _ = remote
@@ -158,7 +163,11 @@ pub async fn request(
         outcome = watch => outcome,
     };
     if let Some(wait) = last_wait.filter(|_| outcome.status == Status::Refused) {
-        outcome.text += &format!(": {wait}. `primacy why` prints the details");
+        outcome.text += &format!(
+            ": it ended after a wait, whose last report was \"{wait}\". `primacy why` prints the reason"
+        );
+    } else if plan.max_downtime.is_some() && outcome.status == Status::Refused {
+        outcome.text += ". `primacy why` prints the reason";
     }
     outcome
 }

@@ -91,6 +91,14 @@ async fn switchover(context: &mut Context, target: &Target) -> Result<(), Failur
     let cluster = remote.read(&target).await?;
     super::strict::require_cluster(context, &target, &cluster);
     let Some(request) = cluster.cancellable_switchover() else {
+        if context.program == crate::Program::Primacy
+            && cluster
+                .failover
+                .as_ref()
+                .is_some_and(|it| it.is_switchover())
+        {
+            context.warn("a switchover has begun, and cannot be cancelled now");
+        }
         return context.print("No pending scheduled switchover");
     };
     if ask_members(context, &remote, &cluster).await? {

@@ -134,7 +134,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     strict::require_new_leader(context, &remote, &target, &plan).await
 }
 
-/// Requests the change. While the leader waits for the candidate, Ctrl-C cancels the request, and a second one only ends the command.
+/// Requests the change. Ctrl-C cancels the request when the leader waits for the candidate, and a second one only ends the command.
 async fn request_or_cancel(
     context: &mut Context,
     remote: &Remote,
@@ -146,12 +146,11 @@ async fn request_or_cancel(
     let handles_interrupt = context.console.terminal_in_use();
     let (mut has_waited, mut is_cancelled) = (false, false);
     let progress = |text: &str| {
-        if !std::mem::replace(&mut has_waited, true) {
-            handles_interrupt.store(true, Ordering::Relaxed);
-        }
+        has_waited = true;
         errors.write(&format!("{text}\n"));
     };
     let cancel = async {
+        handles_interrupt.store(true, Ordering::Relaxed);
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending::<()>().await;
         }
