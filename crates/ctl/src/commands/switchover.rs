@@ -29,6 +29,8 @@ const VOTERS_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Maximum time for the status of the new leader. Only a warning depends on it.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time before a second look at its replay. With an archive, the empty rest of the last WAL file looks like a backlog for a moment.
+const REPLAY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     if kind == Kind::Switchover && context.options.is_set("dry-run") {
@@ -125,10 +127,15 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         && let Ok(after) = remote.read(&target).await
         && after.leader_name() != cluster.leader_name()
     {
-        match unfinished_replay(&remote, &after).await {
-            Some(text) => context.warn(text),
-            None if has_routers => sessions::report(context, &remote, &after, began).await?,
-            None => {}
+        if unfinished_replay(&remote, &after).await.is_some() {
+            tokio::time::sleep(REPLAY_DELAY).await;
+            if let Some(text) = unfinished_replay(&remote, &after).await {
+                context.warn(text);
+                return strict::require_new_leader(context, &remote, &target, &plan).await;
+            }
+        }
+        if has_routers {
+            sessions::report(context, &remote, &after, began).await?;
         }
     }
     strict::require_new_leader(context, &remote, &target, &plan).await
