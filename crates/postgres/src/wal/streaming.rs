@@ -44,6 +44,13 @@ impl Server {
                 .await
         };
         let refusal = requested.await.err();
+        // The own receiver may have taken the slot meanwhile.
+        let receiver = "SELECT 1 FROM pg_stat_wal_receiver WHERE status = 'streaming'";
+        if matches!(&refusal, Some(Error::Refused { code, .. }) if code == "55006")
+            && !self.query(receiver, deadline).await?.is_empty()
+        {
+            return Ok(None);
+        }
         Ok(refusal.map(|error| format!("{error}; {}", remedy(&error, is_remote))))
     }
 
