@@ -176,7 +176,7 @@ async fn slow_replay(port: u16) -> Result<Burden> {
     let query = "SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'startup'";
     let pid = Pid::from_raw(sql::text(port, query).await?.parse()?);
     let counters = move || -> Option<(f64, f64)> {
-        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        let text = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/io")).ok()?;
         let mut numbers = text.split_whitespace().filter_map(|it| it.parse().ok());
         Some((numbers.next()?, numbers.next()?))
     };
