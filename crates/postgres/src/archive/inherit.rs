@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::keep::{directory, sync};
-use super::status::{is_pending, status, waiting};
+use super::status::{is_pending, settle, status, waiting};
 use super::timelines::{ClusterHistory, history_before, segment_start};
 use super::{CHECK_TIMEOUT, describe};
 use crate::config::files;
@@ -124,6 +124,19 @@ fn names(history: &ClusterHistory, size: u64, from: u64) -> Vec<String> {
     names
 }
 
+/// Keeps the unfinished last segments of earlier timelines from the archiver. The next timeline's first segment has their WAL.
+///
+/// Each standby has such a file, without a status and with another rest. The archive would accept that of one later primary, and
+/// refuse that of the next one for ever.
+fn settle_unfinished(wal: &Path, history: &ClusterHistory, size: u64) -> Result<(), Error> {
+    history.lines.iter().try_for_each(|it| {
+        settle(
+            wal,
+            &format!("{:08X}{}", it.timeline.0, segment_name(it.switch_lsn, size)),
+        )
+    })
+}
+
 /// Returns the other files of earlier timelines that the archiver would get, except that of the promotion. They are probably duplicates:
 /// pg_rewind copies the marks of its source, and a demotion may leave parked files.
 fn strays(
@@ -197,6 +210,7 @@ impl Server {
             let (wal, path) = (data_dir.join("pg_wal"), data_dir.join(MARKER));
             let lines = history_before(&wal, &history_file(timeline)).unwrap_or_default();
             let history = ClusterHistory { timeline, lines };
+            settle_unfinished(&wal, &history, size)?;
             let stored = std::fs::read(&path).ok();
             let stored = stored.and_then(|text| serde_json::from_slice::<Marker>(&text).ok());
             let marker = match stored.filter(|it| it.format == FORMAT && it.timeline == timeline) {
@@ -323,6 +337,25 @@ mod tests {
             timeline: Timeline(timeline),
             lines: ends.iter().map(line).collect(),
         }
+    }
+
+    #[test]
+    fn only_the_unfinished_segment_of_an_ended_timeline_is_withheld() {
+        let place = tempfile::tempdir().unwrap();
+        let wal = place.path();
+        std::fs::create_dir(wal.join("archive_status")).unwrap();
+        let files = [
+            ("000000010000000000000004", true),
+            ("000000010000000000000005", false),
+            ("000000020000000000000005", true),
+            ("000000020000000000000008.partial", true),
+            ("000000030000000000000008", true),
+        ];
+        for (file, _) in files {
+            std::fs::write(wal.join(file), "").unwrap();
+        }
+        settle_unfinished(wal, &history(3, &[(1, 5), (2, 8)]), SIZE).unwrap();
+        assert_eq!(files.map(|(file, _)| (file, is_pending(wal, file))), files);
     }
 
     #[test]
