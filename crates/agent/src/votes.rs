@@ -86,8 +86,11 @@ impl Votes {
 
 impl Keeper {
     async fn run(self: Arc<Self>) {
+        let mut has_met_hosts = false;
         loop {
-            self.register().await;
+            if self.register().await && !has_met_hosts {
+                has_met_hosts = self.meet_hosts().await.is_ok();
+            }
             if let Err(error) = self.settle_while_leading().await {
                 tracing::warn!("the voters of the store could not be changed: {error}");
                 sleep(RETRY_DELAY).await;
@@ -96,8 +99,8 @@ impl Keeper {
         }
     }
 
-    /// Must be repeated, because a reload may change the site, and `store recover` may empty the store.
-    async fn register(&self) {
+    /// Must be repeated, because a reload may change the site, and `store recover` may empty the store. Returns whether it succeeded.
+    async fn register(&self) -> bool {
         let own = Host {
             site: self.node.site(),
             ..self.own.clone()
@@ -107,7 +110,19 @@ impl Keeper {
             .await
         {
             tracing::debug!("this host could not register in the store: {error}");
+            return false;
         }
+        true
+    }
+
+    /// Hosts without a vote must know each other, to find the store that one of them creates after the loss of all voters.
+    /// A host that starts later calls this one.
+    async fn meet_hosts(&self) -> Result<()> {
+        let hosts = Host::all(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
+        for host in hosts.iter().filter(|it| it.address != self.own.address) {
+            self.node.add_contact(&host.address);
+        }
+        Ok(())
     }
 
     async fn settle_while_leading(&self) -> Result<()> {

@@ -266,7 +266,7 @@ impl Core {
         }
     }
 
-    fn note_caller(&self, caller: Option<&str>) {
+    pub(crate) fn note_caller(&self, caller: Option<&str>) {
         if !self.may_create {
             self.learned
                 .lock()

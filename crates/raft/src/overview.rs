@@ -68,6 +68,11 @@ impl Observer {
         self.0.site.lock().clone()
     }
 
+    /// Includes another host in the regular exchange, as if it had called.
+    pub fn add_contact(&self, address: &str) {
+        self.0.note_caller(Some(address));
+    }
+
     /// Returns whether this host leads the store.
     pub fn leads(&self) -> bool {
         self.0.lock_epoch().is_some()
