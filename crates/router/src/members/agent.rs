@@ -112,6 +112,13 @@ impl Agents {
         }
     }
 
+    /// Returns whether a CA of `primacy init` verifies the agents.
+    pub(super) async fn have_own_authority(&self) -> bool {
+        let client = self.client.read().clone();
+        let subject = client.authority(Instant::now() + POLL_INTERVAL).await;
+        subject.is_some_and(|it| it.starts_with(&format!("CN={}", primacy_net::Authority::PREFIX)))
+    }
+
     /// Asks an address of `router.members` for the members, whenever the router reaches none. The address may be a load balancer's.
     /// A remembered address counts only while it belongs to the remembered `scope`.
     pub(super) async fn discover(&self, url: &str, scope: Option<String>) {

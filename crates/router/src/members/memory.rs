@@ -22,12 +22,14 @@ pub(super) struct Memory {
 
 impl Memory {
     /// The file is only a cache, so one that cannot be used counts as empty. Blocks.
-    pub(super) fn read(path: &Path, configured: &[String]) -> Self {
+    ///
+    /// With a CA of the cluster's own, no other cluster can respond. The file then outlasts a new list, which each `join` may write.
+    pub(super) fn read(path: &Path, configured: &[String], has_own_authority: bool) -> Self {
         let memory = std::fs::read(path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         memory
-            .filter(|it| it.format == FORMAT && it.configured == configured)
+            .filter(|it| it.format == FORMAT && (has_own_authority || it.configured == configured))
             .unwrap_or_default()
     }
 

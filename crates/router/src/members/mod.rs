@@ -51,7 +51,12 @@ pub(crate) async fn follow(
         .map(|url| (url.clone(), None))
         .collect();
     if let Some(path) = router.config.members_file.clone() {
-        let (router, memory) = (router.clone(), Memory::read(&path, &router.config.members));
+        let memory = Memory::read(
+            &path,
+            &router.config.members,
+            agents.have_own_authority().await,
+        );
+        let router = router.clone();
         let others = memory
             .members
             .iter()
