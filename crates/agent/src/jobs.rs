@@ -84,9 +84,9 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
     match perform(&job, &context).await {
         Ok(report) => report,
         Err(_) if context.cancel.is_cancelled() => JobReport::Cancelled,
-        Err(error @ postgres::Error::SuccessorLags { backlog }) => {
+        Err(error @ postgres::Error::SuccessorLags) => {
             tracing::info!("the switchover is postponed: {error}");
-            JobReport::StopPostponed { backlog }
+            JobReport::StopPostponed
         }
         Err(error) => JobReport::Failed(chain(&error)),
     }

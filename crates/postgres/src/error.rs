@@ -57,8 +57,8 @@ pub enum Error {
     Deadline { what: String },
     #[error("{what} was cancelled")]
     Cancelled { what: String },
-    #[error("the next primary has {backlog} bytes of WAL to replay")]
-    SuccessorLags { backlog: u64 },
+    #[error("the next primary has not replayed the last WAL")]
+    SuccessorLags,
     /// The postmaster exited while the agent waited for it.
     #[error("PostgreSQL exited: {detail}")]
     Exited {

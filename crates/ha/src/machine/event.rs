@@ -172,10 +172,8 @@ pub enum JobReport {
         /// The final WAL position, if the shutdown was clean.
         shutdown_lsn: Option<Lsn>,
     },
-    /// An optional stop has not signaled the server, because its successor still had this many bytes to replay.
-    StopPostponed {
-        backlog: u64,
-    },
+    /// An optional stop has not signaled the server, because its successor has fallen behind, or is lost.
+    StopPostponed,
     /// The local WAL was compared with the leader's.
     Compared(Comparison),
     /// All WAL in the files of a standby that accepts no connections is the leader's, also what it has not replayed.

@@ -379,9 +379,7 @@ impl Machine {
                 }
                 _ => self.retry_later(now),
             },
-            Job::Stop { .. } if matches!(report, JobReport::StopPostponed { .. }) => {
-                self.stop_postponed()
-            }
+            Job::Stop { .. } if report == JobReport::StopPostponed => self.stop_postponed(),
             Job::Stop { reason, .. } => {
                 self.stopped(reason, report, now, actions);
                 self.report_last_position(&job, actions);

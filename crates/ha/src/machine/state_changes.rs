@@ -266,10 +266,7 @@ impl Machine {
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),
-            JobReport::StopPostponed { backlog } => format!(
-                "postponed, because the candidate is {} behind again",
-                primacy_model::readable_size(*backlog)
-            ),
+            JobReport::StopPostponed => "postponed, because the candidate is behind again".into(),
             JobReport::Cancelled => "cancelled".into(),
             JobReport::RewindFailed(reason)
             | JobReport::RestartRefused(reason)
@@ -281,7 +278,7 @@ impl Machine {
         let text = format!("{}: {came}, after {took:.1} s", job.job.name());
         let event = match (&job.job, report) {
             (Job::Promote, JobReport::Done) => Some(JournalEvent::Promoted),
-            (_, JobReport::StopPostponed { .. }) => Some(JournalEvent::StopPostponed),
+            (_, JobReport::StopPostponed) => Some(JournalEvent::StopPostponed),
             _ => None,
         };
         self.record_event(JournalKind::Result, (text, event), now, wall, actions);

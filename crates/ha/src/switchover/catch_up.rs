@@ -157,12 +157,14 @@ impl CatchUp {
             )),
             false => state.judge(s, cluster, request, &able),
         };
-        // Only the promotion ends a hold, so such a backlog would postpone each stop.
+        // The stop sees only its own standbys. A held backlog would postpone each stop, because only the promotion ends the hold.
+        let can_catch_up = |(name, it): &(&MemberName, &PeerReport)| {
+            state.candidates[*name].confirmed.is_some()
+                && (!it.replay.is_held || it.replay.backlog < Replay::MIN_BACKLOG)
+        };
         state.may_postpone = state.verdict == Verdict::Ready
             && (postponed < MAX_POSTPONEMENTS || request.max_downtime.is_some())
-            && able
-                .iter()
-                .any(|(_, it)| !it.replay.is_held || it.replay.backlog < Replay::MIN_BACKLOG);
+            && able.iter().any(can_catch_up);
         Some(state)
     }
 

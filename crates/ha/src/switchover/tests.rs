@@ -295,6 +295,12 @@ fn switchover_catch_up_outlasts_a_recovery_conflict() {
     assert_eq!(end_of_wait(limited, held(40, 600)), (50, false));
 }
 
+fn to_streaming_pg2() -> World {
+    let mut world = to_pg2().names("", &[("pg2", "async")]);
+    world.wal().senders[0].flush_lsn = Some(Lsn(HERE));
+    world.peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))])
+}
+
 #[test]
 fn a_stop_is_postponed_twice_or_until_the_limit_refuses() {
     let limit = Some(Duration::from_secs(5));
@@ -305,7 +311,7 @@ fn a_stop_is_postponed_twice_or_until_the_limit_refuses() {
         (2, limit, true, true),
         (3, limit, false, false),
     ] {
-        let mut w = to_pg2().peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+        let mut w = to_streaming_pg2();
         let request = w.cluster.failover.as_mut().unwrap();
         request.max_downtime = max_downtime;
         w.memory.postponements = Some(crate::Postponements {
@@ -323,7 +329,7 @@ fn a_stop_is_postponed_twice_or_until_the_limit_refuses() {
 
 #[test]
 fn a_small_backlog_behind_a_query_postpones_no_stop() {
-    let mut w = to_pg2().peers(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+    let mut w = to_streaming_pg2();
     let report = w.peers.as_mut().and_then(|it| it.get_mut("pg2")?.as_mut());
     report.unwrap().replay = crate::Replay {
         backlog: 300_000,

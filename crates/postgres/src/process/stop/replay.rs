@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_model::MemberName;
 use tokio::time::{Instant, sleep};
 
 use super::{SENDERS_TIMEOUT, Successors};
@@ -10,12 +11,13 @@ use crate::{Error, Server};
 /// Time between two queries. The routers hold their clients meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A standby reports its replay when it receives WAL, and when it has replayed all of it.
+/// A standby reports its replay when it receives WAL, and when it has replayed all of it. There is a row even without a standby.
 const POSITIONS: &str = "\
-SELECT application_name, replay_lsn - '0/0', pg_catalog.pg_current_wal_flush_lsn() - '0/0' FROM pg_catalog.pg_stat_replication";
+SELECT own - '0/0', application_name, flush_lsn - '0/0', replay_lsn - '0/0'
+FROM pg_catalog.pg_current_wal_flush_lsn() own LEFT JOIN pg_catalog.pg_stat_replication ON true";
 
 impl Server {
-    /// Waits until a successor has replayed the present WAL, except for `margin` bytes. Succeeds at once if their positions are unknown.
+    /// Waits until a successor has confirmed the present WAL, and has replayed it except for `margin` bytes. A failed query ends the wait.
     ///
     /// # Errors
     /// [`Error::SuccessorLags`] after the deadline.
@@ -28,30 +30,31 @@ impl Server {
         let Successors::OneOf(names) = successors else {
             return Ok(());
         };
-        let mut target = None;
-        while let Some((replayed, end)) = self.best_replay(names).await {
-            let backlog = target.get_or_insert(end).saturating_sub(replayed);
-            if backlog <= margin {
-                break;
+        let is_successor = |name: &str| {
+            names
+                .iter()
+                .any(|it| MemberName::from(it.as_str()).matches_application_name(name))
+        };
+        let mut end = None;
+        while let Ok(rows) = self
+            .query(POSITIONS, Instant::now() + SENDERS_TIMEOUT)
+            .await
+        {
+            for row in &rows {
+                let position = |column| row.get(column)?.parse::<u64>().ok();
+                end = end.or(position(0));
+                if row.get(1).is_some_and(is_successor)
+                    && position(2) >= end
+                    && position(3).map(|it| it.saturating_add(margin)) >= end
+                {
+                    return Ok(());
+                }
             }
             if Instant::now() >= deadline {
-                return Err(Error::SuccessorLags { backlog });
+                return Err(Error::SuccessorLags);
             }
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Returns the furthest replay of these standbys, and the end of the WAL.
-    async fn best_replay(&self, names: &[String]) -> Option<(u64, u64)> {
-        let rows = self
-            .query(POSITIONS, Instant::now() + SENDERS_TIMEOUT)
-            .await
-            .ok()?;
-        let is_named = |name: &str| names.iter().any(|it| it.eq_ignore_ascii_case(name));
-        rows.iter()
-            .filter(|row| row.get(0).is_some_and(is_named))
-            .filter_map(|row| Some((row.get(1)?.parse().ok()?, row.get(2)?.parse().ok()?)))
-            .max()
     }
 }
