@@ -116,7 +116,12 @@ pub async fn request(
             sleep(POLL_INTERVAL).await;
             let current = remote.read(target).await.ok();
             let holder = current.as_ref().and_then(Cluster::leader_name);
-            if let Some(new) = holder.filter(|it| last_wait.is_some() && **it != leader.name) {
+            let is_lost = current
+                .as_ref()
+                .is_some_and(|it| it.member(&leader.name).is_none());
+            if let Some(new) =
+                holder.filter(|it| (is_lost || last_wait.is_some()) && **it != leader.name)
+            {
                 sleep(REPLACED_TIMEOUT).await;
                 let text = format!(
                     "{} has stopped responding, and {new} leads now",

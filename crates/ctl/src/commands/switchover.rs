@@ -166,9 +166,19 @@ async fn request_or_cancel(
     };
     let answer = request(remote, target, cluster, plan, progress, cancel).await;
     context.console.set_terminal_in_use(false);
+    let is_replaced = answer.code.is_none()
+        && plan
+            .leader
+            .as_ref()
+            .is_some_and(|it| it.data.awaits_candidates)
+        && plan.kind == Kind::Switchover
+        && remote
+            .read(target)
+            .await
+            .is_ok_and(|it| it.leader_name().is_some_and(|new| !cluster.is_led_by(new)));
     match answer.code {
         // The store has had the request, so it must not be written again.
-        None if has_waited => refuse!(
+        None if has_waited || is_replaced => refuse!(
             "The result of the switchover is unknown: {}. `primacy list` shows the leader, and whether the switchover still waits",
             answer.text
         ),

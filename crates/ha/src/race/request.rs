@@ -188,7 +188,13 @@ pub(super) fn drop_abandoned(
     let member = cluster
         .member(leader)
         .or_else(|| s.last_healthy?.member(leader))?;
-    member.data.switchover_wait.as_ref()?;
+    // The checkpoint and the drain publish no wait. A leader that has released its lock keeps its member key.
+    let was_preparing = member.data.awaits_candidates
+        && member.data.state == Some(primacy_model::State::Stopping)
+        && cluster.member(leader).is_none();
+    if member.data.switchover_wait.is_none() && !was_preparing {
+        return None;
+    }
     why.record(
         Rule::SwitchoverStaleSchedule,
         format!("{leader} lost the lock while the switchover waited for {candidate}"),

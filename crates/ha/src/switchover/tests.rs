@@ -352,3 +352,16 @@ fn a_switchover_ends_with_a_leader_that_is_lost_during_its_wait() {
     world.cluster.members.remove(0);
     assert_eq!(world.step(), CLEARED);
 }
+
+#[test]
+fn a_switchover_ends_with_a_leader_that_is_lost_during_its_drain() {
+    let mut before = to_pg2().cluster;
+    before.members[0].data.awaits_candidates = true;
+    before.members[0].data.state = Some(primacy_model::State::Stopping);
+    let mut world = World::unlocked("pg2").failover(Some("pg1"), Some("pg2"));
+    world.cluster.members = before.members.clone();
+    world.last_healthy = Some(before);
+    assert_ne!(world.step(), CLEARED);
+    world.cluster.members.remove(0);
+    assert_eq!(world.step(), CLEARED);
+}
