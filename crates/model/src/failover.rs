@@ -64,8 +64,11 @@ impl Cluster {
     /// Returns the switchover that has not begun: it is scheduled, or waits for its candidate or for a hung server.
     pub fn cancellable_switchover(&self) -> Option<&FailoverRequest> {
         let request = self.failover.as_ref();
+        let has_begun = self.leader_member().is_some_and(|it| {
+            it.data.awaits_candidates && it.data.state == Some(crate::State::Stopping)
+        });
         request.filter(|it| {
-            it.scheduled_at.is_some()
+            it.scheduled_at.is_some() && !has_begun
                 || self.switchover_wait().is_some()
                 || it.is_switchover() && self.hung_leader().is_some()
         })
