@@ -109,6 +109,17 @@ impl CatchUp {
         }
         let known = s.memory.catch_up.clone().filter(|it| it.is_for(request));
         let Some(peers) = s.peers else { return known };
+        let new = || CatchUp {
+            request: request.version,
+            since: s.now,
+            possible_at: s.now,
+            candidates: BTreeMap::new(),
+            verdict: Verdict::Ready,
+            may_postpone: false,
+        };
+        let postponed = Postponements::of(s.memory, request);
+        // The WAL that has postponed a stop may exceed `maximum_lag_on_failover` for a moment.
+        let known = known.or_else(|| (postponed > 0).then(new));
         let is_possible = |request: &FailoverRequest| {
             possible_for(
                 s,
@@ -135,14 +146,7 @@ impl CatchUp {
             })
             .filter_map(|(name, report)| Some((name, report.as_ref()?)))
             .collect();
-        let mut state = known.unwrap_or_else(|| CatchUp {
-            request: request.version,
-            since: s.now,
-            possible_at: s.now,
-            candidates: BTreeMap::new(),
-            verdict: Verdict::Ready,
-            may_postpone: false,
-        });
+        let mut state = known.unwrap_or_else(new);
         state.possible_at = s.now;
         for &(name, report) in &able {
             let progress = state.candidates.entry(name.clone());
@@ -150,7 +154,6 @@ impl CatchUp {
                 .or_insert_with(|| Progress::new(s.now))
                 .observe(name, report, s.wal(), s.now);
         }
-        let postponed = Postponements::of(s.memory, request);
         state.verdict = match postponed > MAX_POSTPONEMENTS {
             true => Verdict::Refuse(format!(
                 "the candidate fell behind {postponed} times just before the stop, so its replay may exceed max_downtime"
