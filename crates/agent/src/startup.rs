@@ -194,7 +194,10 @@ pub(crate) fn environment() -> Environment {
         }
     }
     let environment = from_environment(texts);
-    primacy_postgres::withhold(environment.consumed.clone());
+    let mut hidden = environment.consumed.clone();
+    // Patroni 4.1 does not read this variable, so existing scripts may.
+    hidden.remove("PATRONI_SITE");
+    primacy_postgres::withhold(hidden);
     for warning in &environment.warnings {
         eprintln!("Warning: {warning}");
     }
