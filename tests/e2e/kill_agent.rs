@@ -67,6 +67,8 @@ async fn agent_returns_within_ttl() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn agent_returns_to_an_unfinished_promotion() -> Result<()> {
     let mut cluster = crate::cluster(StoreKind::Embedded).prepare().await?;
+    // Both members create timeline 2, and pg_rewind cannot tell them apart.
+    cluster.allows_failed_rewinds = true;
     for agent in &cluster.agents {
         let hold = agent.dir.join("hold");
         let text = std::fs::read_to_string(&agent.config)?;
