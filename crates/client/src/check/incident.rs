@@ -180,9 +180,7 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
     let doubtful =
         |happening: &str, remedy| Some(Incident::new(Writes::Doubtful, happening, remedy));
     let is_silent = |name: &MemberName| documents.get(name).is_none_or(Option::is_none);
-    if let Some(former) = rekeyed_leader(cluster).filter(|it| is_silent(&it.name))
-        && (cluster.is_unlocked() || cluster.is_led_by(&former.name))
-    {
+    if let Some(former) = rekeyed_leader(cluster).filter(|it| is_silent(&it.name)) {
         let happening = format!(
             "the keys are being changed, and the leader {} does not respond with the new ones",
             former.name

@@ -271,7 +271,7 @@ pub fn review_edit(
                     Rekey.remedy()
                 ));
             }
-            Rekey => required = leader_before_rekey(cluster),
+            Rekey => required = leader_of_rekey(cluster),
             StoreMigration => {
                 // A key without a lease is a placeholder or a copy, so the primary uses the other store.
                 let leader = cluster.leader_member().filter(|it| it.session.is_some());
@@ -294,12 +294,10 @@ pub fn review_edit(
     Ok(required)
 }
 
-fn leader_before_rekey(cluster: &Cluster) -> Option<RequiredLeader> {
-    // Only an operator chooses another leader in a pause.
-    let member = rekeyed_leader(cluster)
-        .filter(|it| cluster.is_unlocked() || cluster.is_led_by(&it.name))?;
+fn leader_of_rekey(cluster: &Cluster) -> Option<RequiredLeader> {
+    let member = rekeyed_leader(cluster)?;
     let refusal = format!(
-        "{} led before `primacy rekey`, and does not respond with the new keys. It may still accept writes. Run `join --rekey` for it. \
+        "{} led before or during `primacy rekey`, and does not respond with the new keys. It may still accept writes. Run `join --rekey` for it. \
          If it is lost, make sure that its PostgreSQL has stopped, and run `primacy failover` first",
         member.name
     );

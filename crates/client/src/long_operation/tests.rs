@@ -163,3 +163,24 @@ fn a_plain_pause_does_not_revive_an_operation() {
         assert_eq!(Value::from(edited), json!({"pause": true}));
     }
 }
+
+#[test]
+fn the_last_leader_of_a_rekey_must_respond() {
+    let led = cluster(json!({"pause": true, REKEY: {"leader": "pg2"}}));
+    let unlocked = |history| Cluster {
+        leader: None,
+        history: primacy_model::History::from_json(history),
+        ..led.clone()
+    };
+    for (cluster, expected) in [
+        (led.clone(), "pg1"),
+        (unlocked("[]"), "pg2"),
+        (
+            unlocked(r#"[[1, 100, "", "2026-01-01T00:00:00Z", "pg3"]]"#),
+            "pg3",
+        ),
+    ] {
+        let required = review_edit(&cluster, &mut Map::new(), None).unwrap();
+        assert_eq!(required.unwrap().member.name.as_str(), expected);
+    }
+}

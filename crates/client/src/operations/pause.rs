@@ -87,7 +87,7 @@ pub fn is_for_rekey(settings: &Map) -> bool {
     settings.contains_key(REKEY) && settings.get("pause").and_then(scalar::parse_bool) == Some(true)
 }
 
-/// Returns the member that led when the keys began to change, while the pause lasts.
+/// Returns the member that has led last, while the pause for a change of keys lasts.
 pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
     let record = cluster
         .config
@@ -95,12 +95,29 @@ pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
         .value
         .get(REKEY)
         .filter(|_| crate::global_config(cluster).pause)?;
+    let recorded = record["leader"].as_str()?;
+    // An operator may switch over during the round. A leader with the former certificates loses its lock, and stays a primary.
+    let promoted = cluster
+        .own_history()
+        .last()
+        .and_then(|it| it.new_leader.as_deref());
+    let name = cluster
+        .leader_name()
+        .cloned()
+        .unwrap_or_else(|| promoted.unwrap_or(recorded).into());
+    let api_url = match cluster.member(&name) {
+        Some(member) => member.data.api_url.clone(),
+        None => record["api_url"]
+            .as_str()
+            .filter(|_| name.as_str() == recorded)
+            .map(Into::into),
+    };
     Some(Member {
-        name: record["leader"].as_str()?.into(),
+        name,
         version: Version(0),
         session: None,
         data: MemberData {
-            api_url: record["api_url"].as_str().map(Into::into),
+            api_url,
             ..MemberData::default()
         },
     })
