@@ -226,7 +226,7 @@ async fn the_last_copy_leads_again_after_pg_resetwal() -> Result<()> {
     shell(
         &cluster,
         0,
-        "rm data/postmaster.pid data/pg_wal/0*; pg_resetwal -f data",
+        "rm ../.s.PGSQL.*.lock data/postmaster.pid data/pg_wal/0*; pg_resetwal -f data",
     )?;
     cluster.start_agent(0)?;
     wait_printed(&cluster, "list", "start PostgreSQL with `pg_ctl start`").await?;
