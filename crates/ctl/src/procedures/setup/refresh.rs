@@ -160,10 +160,14 @@ fn renewal_text(layout: &Layout, former: &Invitation, new: &Invitation) -> Resul
 
 fn explained(refusal: Refusal, layout: &Layout, known: &Invitation) -> Failure {
     Failure::refused(match refusal {
-        Refusal::OtherCluster => format!(
-            "this host belongs to {} at {}, and the invitation is for another cluster. If `init` has run again on a rebuilt host, that cluster is empty: wipe that host, and invite it from a surviving member. Only to give up this host's cluster and data, stop {}, and move away {}, {}, and {}",
+        Refusal::OtherScope | Refusal::OtherCluster => format!(
+            "this host belongs to {} at {}, and the invitation is for another cluster. {}. Only to give up this host's cluster and data, stop {}, and move away {}, {}, and {}",
             known.cluster.scope,
             known.address,
+            match refusal {
+                Refusal::OtherScope => "Run `primacy invite` on a member of this host's cluster",
+                _ => "If `init` has run again on a rebuilt host, that cluster is empty: wipe that host, and invite it from a surviving member",
+            },
             layout.unit(),
             layout.config().display(),
             layout.tls.display(),

@@ -41,6 +41,7 @@ pub(super) enum Choice {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
+    OtherScope,
     OtherCluster,
     OlderKeys,
     NeedsRekey,
@@ -49,7 +50,9 @@ pub(super) enum Refusal {
 }
 
 pub(super) fn choose(facts: Facts) -> Result<Choice, Refusal> {
-    if facts.is_other_cluster && (facts.has_moved || !facts.is_router || facts.is_other_scope) {
+    if facts.is_other_cluster && facts.is_other_scope {
+        Err(Refusal::OtherScope)
+    } else if facts.is_other_cluster && (facts.has_moved || !facts.is_router) {
         Err(Refusal::OtherCluster)
     } else if !facts.has_other_authorities {
         with_same_authorities(facts)
@@ -118,7 +121,7 @@ mod tests {
             ),
             (
                 "cluster authorities router --rekey scope",
-                Err(OtherCluster),
+                Err(Refusal::OtherScope),
             ),
         ] {
             let has = |word| words.split(' ').any(|it| it == word);
