@@ -69,7 +69,11 @@ pub struct Incident {
 impl Incident {
     /// Returns `None` on a calm day. There is no `cluster` while the store does not respond.
     pub fn of(cluster: Option<&Cluster>, documents: &Documents<'_>) -> Option<Self> {
-        if let Some(incident) = documents.values().flatten().find_map(|it| of_sites(it)) {
+        if let Some(incident) = documents
+            .values()
+            .flatten()
+            .find_map(|it| of_sites(&Problem::list_from_json(&it["problems"])))
+        {
             return Some(incident);
         }
         let mut incident = match cluster {
@@ -128,7 +132,7 @@ impl fmt::Display for Incident {
 }
 
 /// Returns the incident if two linked sites accept writes, or if this one cannot because of the other.
-fn of_sites(document: &Value) -> Option<Incident> {
+pub(super) fn of_sites(problems: &[Problem]) -> Option<Incident> {
     let kinds = [
         (
             ProblemKind::BothSitesWritable,
@@ -148,7 +152,7 @@ fn of_sites(document: &Value) -> Option<Incident> {
     ];
     let (_, writes, happening) = kinds
         .into_iter()
-        .find(|it| problem(document, it.0).is_some())?;
+        .find(|it| problems.iter().any(|problem| problem.is(it.0)))?;
     Some(Incident::new(
         writes,
         happening,

@@ -510,6 +510,11 @@ impl Facts<'_> {
     }
 
     fn incident(&self) -> Option<Incident> {
+        // A status has the problems of the agent's last round, and the trials may have found newer ones.
+        let mut tested = self.members.values().flatten().flat_map(|it| &it.problems);
+        if let Some(incident) = tested.find_map(|it| incident::of_sites(it)) {
+            return Some(incident);
+        }
         let known = self
             .members
             .iter()
