@@ -164,7 +164,7 @@ impl Machine {
         (needs_copy && self.job.is_none()).then(|| {
             let text = format!(
                 "{me} has WAL that {upstream} lacks, and cannot be rewound. `primacy reinit {scope} {me}` saves its commits as files, \
-                 and makes a new copy"
+                 and makes a new copy. Commits whose WAL has left pg_wal are not saved: dump or copy the data first if you need them"
             );
             (ProblemKind::NeedsCopy, text)
         })

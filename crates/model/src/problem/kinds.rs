@@ -67,7 +67,7 @@ kinds! {
     SiteNotSurvived "site.not-survived" Warning: "No member would accept writes after the loss of this site: only the site has each commit, no member outside may lead, or it has half of the embedded store's votes."
         => "Set `synchronous_cross_site: prefer_remote`, add a member in another site, or move a vote to a witness in a third one. The text names the cause.";
     BothSitesWritable "site.both-writable" Critical: "Split brain: this cluster and a linked site both accept writes."
-        => "Run `primacy demote-cluster` in the site whose commits you give up. They are saved as files.";
+        => "Run `primacy demote-cluster` in the site whose commits you give up. They are saved as files if `pg_wal` still has their WAL.";
     NoSiteWritable "site.none-writable" Critical: "This is a standby cluster, and the linked site that it follows accepts no writes either."
         => "If both are standby clusters, run `primacy promote-cluster` in the site that the text names. Otherwise run `primacy check` in the other site.";
     SiteSuperseded "site.superseded" Critical: "This site has started after the promotion of a linked site, and stays read-only."
@@ -162,7 +162,7 @@ kinds! {
         => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
 
     NeedsCopy "replica.needs-copy" Warning: "A member of a linked standby cluster has WAL that the primary site lacks, and cannot be rewound."
-        => "Run `primacy reinit` for the member, even if it leads. Its commits are saved as files.";
+        => "Run `primacy reinit` for the member, even if it leads. Its commits are saved as files if `pg_wal` still has their WAL.";
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";
     NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."

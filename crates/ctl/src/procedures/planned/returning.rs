@@ -78,7 +78,7 @@ impl Return {
             patch["slots"] = json!({link::slot(name): null});
         }
         let mut notes = vec![format!(
-            "{scope} will follow {name}. Commits that {name} lacks are saved as files, and removed from the database."
+            "{scope} will follow {name}. Commits that {name} lacks are removed from the database. They are saved as files only if pg_wal still has their WAL: after a long split brain, take a dump first."
         )];
         let restore = &config["postgresql"]["recovery_conf"]["restore_command"];
         // PostgreSQL prefers the archive, where files of the same names now have other content.
