@@ -40,6 +40,28 @@ impl Machine {
             .cloned();
     }
 
+    /// Returns whether this former primary is on a timeline that `/history` ascribes to another member, and has no leader to compare with.
+    /// Both may have created a timeline of that number.
+    pub(crate) fn may_share_timeline_number(&self) -> bool {
+        let own = self
+            .server
+            .wal
+            .as_ref()
+            .and_then(WalStatus::timeline_in_use);
+        let view = self
+            .view
+            .as_ref()
+            .filter(|it| it.is_unlocked() && self.memory.divergence.former_primary);
+        let promotion = view.and_then(|view| {
+            view.own_history()
+                .iter()
+                .find(|it| Some(it.timeline.next()) == own)
+        });
+        promotion
+            .and_then(|it| it.new_leader.as_deref())
+            .is_some_and(|name| name != self.local.name.as_str())
+    }
+
     /// Schedules a comparison with a leader from which this member does not stream.
     pub(crate) fn compare_with_leader(&mut self, now: Moment) {
         let Some(leader) = self.view.as_ref().and_then(Cluster::leader_member) else {
