@@ -159,6 +159,11 @@ async fn restores_on_several_disks_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn changing_leaders_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/changing-leaders.md"], false).await
+}
+
+#[tokio::test]
 async fn interrupted_and_late_rekey_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/keys.md"], false).await
 }
