@@ -16,7 +16,7 @@ use primacy_client::Target;
 use primacy_model::{Member, chain};
 use primacy_net::Method;
 use tempfile::TempDir;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::plan::{Marker, Remedy, Stage};
 use super::{CHECK_TIMEOUT, Site, Snapshot, WRITE_ATTEMPTS, report, require, upstreams, wait_for};
@@ -33,6 +33,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for the checkpoint before the demotion. The agent has the same limit.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time between two reads of the leader during that checkpoint.
+const LEADER_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time to read the target before the source is promoted again. Clients wait meanwhile.
 const LAST_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -294,6 +296,24 @@ impl Switch<'_> {
             None,
             CHECKPOINT_TIMEOUT,
         );
+        // A lost host does not close its connection.
+        let site = self.source;
+        let replaced = async {
+            while site
+                .remote
+                .read(&site.target)
+                .await
+                .map_or(true, |it| it.is_led_by(&primary.name))
+            {
+                sleep(LEADER_INTERVAL).await;
+            }
+        };
+        let request = async {
+            tokio::select! {
+                answer = request => answer,
+                () = replaced => Err(format!("{} has lost the leader lock during its checkpoint", primary.name)),
+            }
+        };
         let answer = self.unless_interrupted(request).await?;
         // With 501, the agent does not know the request, and the shutdown takes longer.
         require!(
