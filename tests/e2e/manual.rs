@@ -159,6 +159,11 @@ async fn restores_on_several_disks_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn archive_of_a_demoted_site_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/demoted-archive.md"], false).await
+}
+
+#[tokio::test]
 async fn changing_leaders_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/changing-leaders.md"], false).await
 }

@@ -148,7 +148,7 @@ impl ArchiveReader {
                 }
             }
         }
-        // The file of a shutdown checkpoint has no end, and so is no sign of a failing repository.
+        // One damaged file is no sign of a failing repository.
         match failure.filter(|_| !has_read && files.len() > 1) {
             Some(text) => Err(Error::NotPossible(text)),
             None => Ok(None),

@@ -265,7 +265,9 @@ impl Coverage {
         let is_certain = tail.error.is_none() && !tail.is_partial;
         match wanted {
             Target::Latest | Target::Now => {
-                if let (None, Some(position)) = (&obstacle, last_record) {
+                if let (None, Some(position)) = (&obstacle, last_record)
+                    && !tail.found.ends_with_shutdown
+                {
                     return Ok(Target::Lsn(position));
                 }
             }
@@ -303,6 +305,10 @@ impl Coverage {
             (Some(obstacle), None) => {
                 format!("{obstacle}. Repair the archive, or choose an earlier target")
             }
+            (None, Some(shorter)) if tail.found.ends_with_shutdown => format!(
+                "this site was demoted, and its archive {ending}. Later commits are in the other site and its archive. \
+                 To accept the data up to the demotion, use `{shorter}`"
+            ),
             (None, _) => format!(
                 "the archived WAL of timeline {timeline} {ending}, before that target. For all of it, use `--to latest --backup {}{named}`",
                 backup.label

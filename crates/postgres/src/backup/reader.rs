@@ -268,8 +268,9 @@ impl ArchiveReader {
                     Ok(summary) => {
                         self.summaries.insert(key, summary);
                         tail.found.last_commit = summary.last_commit;
-                        if !tail.is_partial {
-                            tail.found.last_record = tail.found.last_record.or(summary.last_record);
+                        if !tail.is_partial && tail.found.last_record.is_none() {
+                            tail.found.last_record = summary.last_record;
+                            tail.found.ends_with_shutdown = summary.ends_with_shutdown;
                         }
                     }
                     // A second error shows that the repository fails, and each attempt may take long.

@@ -25,6 +25,8 @@ pub(super) struct Summary {
     pub(super) last_commit: Option<Commit>,
     /// The kind of the last record that creates or removes a database, if it follows that commit.
     pub(super) database_change: Option<u8>,
+    /// The rest of the file is empty after a shutdown checkpoint. A site archives such a file when it is demoted.
+    pub(super) ends_with_shutdown: bool,
 }
 
 /// The end of a transaction. A rollback also counts, because replay recognizes a time by either.
@@ -35,7 +37,7 @@ pub(super) struct Commit {
     pub(super) position: Lsn,
 }
 
-/// Reads the records of the segment at `start` that end at `limit` or earlier. Fails unless they fill it, or end with a switch.
+/// Reads the records of the segment at `start` that end at `limit` or earlier. Fails unless they fill it, or end with a switch or a shutdown.
 /// It also ends before a commit at which a replay to `target` would.
 pub(super) fn summarize(
     mut input: impl Read,
@@ -58,11 +60,19 @@ pub(super) fn summarize(
     let mut summary = Summary::default();
     // The position and the first bytes of the record that is being read.
     let mut open: Option<(u64, Vec<u8>)> = None;
+    let mut shutdown = None;
+    let end_at = |position, summary: Summary, shutdown: Option<Lsn>| match shutdown {
+        Some(_) if shutdown == summary.last_record => Ok(Summary {
+            ends_with_shutdown: true,
+            ..summary
+        }),
+        _ => Err(invalid(position)),
+    };
     for address in (start.0..limit.0.min(start.0 + size)).step_by(page_size) {
         let is_first = address == start.0;
         input.read_exact(&mut page[if is_first { LONG_HEADER } else { 0 }..])?;
         if number::<8>(&page, 8) != address {
-            return Err(invalid(address));
+            return end_at(address, summary, shutdown.filter(|_| open.is_none()));
         }
         let mut offset = if is_first { LONG_HEADER } else { HEADER };
         // After a crash, a page may begin with a new record although the last one is incomplete.
@@ -80,7 +90,8 @@ pub(super) fn summarize(
                     0 if is_first && continues && offset < LONG_HEADER + HEADER => {
                         return Ok(summary);
                     }
-                    ..HEADER => return Err(invalid(address + offset as u64)),
+                    0 => return end_at(address + offset as u64, summary, shutdown),
+                    1..HEADER => return Err(invalid(address + offset as u64)),
                     _ => open = Some((address + offset as u64, Vec::new())),
                 }
             }
@@ -104,6 +115,7 @@ pub(super) fn summarize(
             summary.last_record = Some(Lsn(position));
             // The resource manager, and the kind of the record.
             match (number::<1>(&bytes, 17), number::<1>(&bytes, 16) & 0xF0) {
+                (0, 0x00) => shutdown = summary.last_record,
                 (0, 0x40) => return Ok(summary),
                 (1, kind) if matches!(kind & 0x70, 0x00 | 0x20 | 0x30 | 0x40) => {
                     let at = time_of_commit(&bytes).ok_or_else(|| invalid(position))?;

@@ -128,7 +128,7 @@ fn coverage(
                 at,
                 position: Lsn(segment * SIZE + 0x140),
             }),
-            database_change: None,
+            ..Summary::default()
         };
         coverage.tails.insert(
             limit,
