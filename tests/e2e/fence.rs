@@ -286,7 +286,7 @@ async fn fence_settings_are_read() -> Result<()> {
 }
 
 /// Returns the pid of the agent's fence, or an error if it is not armed.
-async fn armed(agent: &Agent) -> Result<Pid> {
+pub(crate) async fn armed(agent: &Agent) -> Result<Pid> {
     let status = agent.get("/patroni").await?;
     ensure!(status["fence"] == "armed", "{status}");
     let pid = agent.pid().context("the agent runs")?;

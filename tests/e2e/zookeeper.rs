@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::programs::{CTL_COMMAND, CommandLine};
 use primacy_testkit::store::Store;
-use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
+use primacy_testkit::{Failover, Pid, StoreKind, TestCluster, wait_until};
 use serde_json::json;
 
 mod quick {
@@ -63,6 +63,14 @@ async fn the_lease_is_what_zookeeper_grants() -> Result<()> {
     assert_eq!(cluster.leader().await?, 0);
     assert_eq!(agent.postmaster_pid(), Some(postmaster));
 
+    // The agent logs the change before another task sends it to the fence.
+    let fence = crate::fence::armed(agent).await?;
+    wait_until("the new deadline", Duration::from_secs(2), async || {
+        let seconds = timer_seconds(fence)?;
+        ensure!(seconds < 12, "the fence waits for {seconds} s");
+        Ok(())
+    })
+    .await?;
     agent.sigstop()?;
     wait_until("the fence", Duration::from_secs(15), async || {
         let status = std::fs::read_to_string(format!("/proc/{postmaster}/status"));
@@ -72,6 +80,16 @@ async fn the_lease_is_what_zookeeper_grants() -> Result<()> {
     .await?;
     cluster.pass();
     Ok(())
+}
+
+/// Returns the remaining time of a process's only timer.
+fn timer_seconds(pid: Pid) -> Result<u64> {
+    for entry in std::fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
+        if let Some((_, rest)) = std::fs::read_to_string(entry?.path())?.split_once("it_value: (") {
+            return Ok(rest.split(',').next().unwrap_or_default().parse()?);
+        }
+    }
+    bail!("process {pid} has no timer")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
