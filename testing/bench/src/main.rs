@@ -2,6 +2,7 @@
 //! machine, printed as ratios. Numbers of different runs or machines say little; ratios of one run do.
 
 mod busy;
+mod hosts;
 mod idle;
 mod isolation;
 mod outage;

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use primacy_testkit::hosts::{Host, Hosts, poll};
 
 use crate::Options;
+use crate::hosts::on_new_hosts;
 
 /// The leader, the other member, and the witness of each site.
 const SHOP: [Host; 3] = [Host(1), Host(2), Host(3)];
@@ -16,14 +17,10 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
         "| lost host | new leader after, s | WAL in the second site after, s |\n|---|---:|---:|"
     );
     for run in 0..options.faults {
-        let logs = format!("/var/tmp/primacy-bench-sites-{}", std::process::id());
-        let mut hosts = Hosts::new(&options.executable, logs.as_ref()).await?;
-        let result = lose_both_leaders(&mut hosts, run % 2 == 0).await;
-        match result {
-            Ok(()) => std::fs::remove_dir_all(&logs)?,
-            Err(_) => hosts.keep_logs().await?,
-        }
-        result.with_context(|| format!("the logs are in {logs}"))?;
+        on_new_hosts(&options.executable, async |hosts| {
+            lose_both_leaders(hosts, run % 2 == 0).await
+        })
+        .await?;
     }
     Ok(())
 }

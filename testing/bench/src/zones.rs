@@ -1,21 +1,17 @@
 //! Compares the loss of the leader's zone with the loss of its host, in a cluster of `init` with the zones of the manual.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::Ledger;
 use primacy_testkit::hosts::{Clients, Hosts, Layout, Node, poll};
 
+use crate::hosts::{
+    OBSERVATION_DELAY, WRITE_INTERVAL, await_promise, on_new_hosts, verify_commits,
+};
 use crate::{Options, median};
 
 const LAYOUT: &str = "init member:a member:a member:b member:b witness:c";
-/// Time between the attempts of each client. It limits the precision.
-const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// Time after a loss in which the clients have the machine for themselves. It is the `ttl` of `init`.
-const OBSERVATION_DELAY: Duration = Duration::from_secs(10);
-/// The seconds that `check` promises when a fast failover is possible.
-const FAST_FORECAST: u64 = 2;
 
 struct Row {
     name: &'static str,
@@ -48,8 +44,9 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
     // The rows take turns, so that a change of the machine's load affects all of them.
     for _ in 0..options.faults {
         for (row, outages) in ROWS.iter().zip(&mut outages) {
-            let outage = in_new_cluster(&options.executable, row)
-                .await?
+            let outage = on_new_hosts(&options.executable, async |hosts| outage(hosts, row).await)
+                .await
+                .context(row.name)?
                 .as_secs_f64();
             eprintln!("  {}: {outage:.2} s", row.name);
             outages.push(outage);
@@ -72,17 +69,6 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
 }
 
 /// In a new cluster, the leader's host also leads the store, and is first in each list of addresses. That is the worst case.
-async fn in_new_cluster(executable: &Path, row: &Row) -> Result<Duration> {
-    let logs = format!("/var/tmp/primacy-bench-zones-{}", std::process::id());
-    let mut hosts = Hosts::new(executable, logs.as_ref()).await?;
-    let result = outage(&mut hosts, row).await;
-    match result {
-        Ok(_) => std::fs::remove_dir_all(&logs)?,
-        Err(_) => hosts.keep_logs().await?,
-    }
-    result.with_context(|| format!("{}; the logs are in {logs}", row.name))
-}
-
 async fn outage(hosts: &mut Hosts, row: &Row) -> Result<Duration> {
     let layout: Layout = LAYOUT.parse()?;
     let (nodes, leader) = (&layout.nodes, layout.nodes[0]);
@@ -112,16 +98,7 @@ async fn outage(hosts: &mut Hosts, row: &Row) -> Result<Duration> {
         roles.leader.host,
         successor.host
     );
-    let settled = Instant::now();
-    poll("a commit", async || {
-        clients
-            .routed_since(settled)
-            .pop()
-            .context("the router's client has none")
-    })
-    .await?;
-    let missing = clients.missing(successor.host, settled).await?.len();
-    ensure!(missing == 0, "{missing} acknowledged commits are missing");
+    verify_commits(&clients, successor.host).await?;
     let acknowledged = clients.ledger().acknowledged.split_off(before);
     Ok(Ledger {
         acknowledged,
@@ -135,16 +112,5 @@ async fn prefer(hosts: &Hosts, successor: Node) -> Result<()> {
     let script =
         "echo 'tags: {sync_priority: 2}' >> /etc/primacy/primacy.yml; systemctl reload primacy";
     hosts.run(successor.host, script).await?.success()?;
-    poll("the promise of a fast failover", async || {
-        let failover = &hosts.check(successor.host).await?["failover"];
-        let is_fast = failover["seconds"]
-            .as_u64()
-            .is_some_and(|it| it <= FAST_FORECAST);
-        ensure!(
-            is_fast && failover["candidate"] == successor.name.to_string(),
-            "{failover}"
-        );
-        Ok(())
-    })
-    .await
+    await_promise(hosts, successor).await
 }
