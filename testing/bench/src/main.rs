@@ -7,6 +7,7 @@ mod idle;
 mod isolation;
 mod outage;
 mod planned;
+mod quickstart;
 mod report;
 mod requests;
 mod router;
@@ -81,6 +82,9 @@ struct Options {
     /// With --outages: the number of pauses in a series
     #[arg(long, default_value_t = 10)]
     pauses: usize,
+    /// Measure the cluster of the quickstart instead, --faults times for each event. Needs root
+    #[arg(long)]
+    quickstart: bool,
     /// Measure site switchovers and major upgrades instead, --faults times each. Needs root
     #[arg(long)]
     planned: bool,
@@ -121,6 +125,9 @@ async fn main() -> Result<()> {
         }
         print!("{}", tenants::measure(clusters, period).await?);
         return Ok(());
+    }
+    if options.quickstart {
+        return quickstart::measure(&options).await;
     }
     if options.slow {
         return slow::measure(&options).await;
