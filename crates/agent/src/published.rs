@@ -80,6 +80,8 @@ pub struct StatusSnapshot {
     pub leader_silent_since: Option<Instant>,
     /// Failovers before the lease has expired.
     pub seal_counts: SealCounts,
+    /// The slots that this member has dropped as the leader, because their members were absent for `member_slots_ttl`.
+    pub expired_slots: Vec<String>,
     /// Logical slots whose consumers may have read WAL that a failover has removed, and when that was found.
     pub diverged_consumers: Option<(Instant, Vec<String>)>,
     /// A problem with a major upgrade, and its text.

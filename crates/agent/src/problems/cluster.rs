@@ -1,8 +1,5 @@
 //! Problems of the member's place in the cluster. The status that the HA loop publishes shows them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, SynchronousMode};
 use primacy_dcs::Majority;
@@ -12,14 +9,11 @@ use primacy_ha::{
 };
 use primacy_model::{
     Cluster, Member, Problem, ProblemKind, ReplicationSlot, ReplicationState, Role, SlotKind,
-    State, WalStatus, shared_addresses, slot_name,
+    State, WalStatus, shared_addresses,
 };
 use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
-
-/// Time for which an expired slot is reported. Its member may have left for good.
-const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
 
 pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Problem> {
     let (name, scope) = (&status.name, &status.scope);
@@ -284,47 +278,17 @@ fn reports(status: &StatusSnapshot) -> Option<(&Cluster, Peers)> {
     Some((cluster, reports.collect()))
 }
 
-/// The slots of absent members that the leader no longer retains.
-#[derive(Default)]
-pub(super) struct ExpiredSlots {
-    retained: BTreeSet<String>,
-    expired: BTreeMap<String, Instant>,
-}
-
-impl ExpiredSlots {
-    pub(super) fn problems(&mut self, status: &StatusSnapshot) -> Vec<Problem> {
-        let now = Instant::now();
-        let cluster = status
-            .view(now)
-            .filter(|_| status.holds_lock(now) && status.global.use_slots);
-        let (Some(cluster), Some(ttl)) = (cluster, status.global.member_slots_ttl) else {
-            *self = ExpiredSlots::default();
-            return Vec::new();
-        };
-        let before = std::mem::replace(
-            &mut self.retained,
-            cluster.status.retain_slots.iter().cloned().collect(),
+pub(super) fn expired_slots(status: &StatusSnapshot) -> Vec<Problem> {
+    let manages_slots = status.holds_lock(Instant::now()) && status.global.use_slots;
+    let Some(ttl) = status.global.member_slots_ttl.filter(|_| manages_slots) else {
+        return Vec::new();
+    };
+    let problem = |slot| {
+        let text = format!(
+            "dropped the slot of {slot}, which has been absent for {} s (member_slots_ttl). It may need a new copy when it returns",
+            ttl.as_secs()
         );
-        self.expired.extend(
-            before
-                .difference(&self.retained)
-                .map(|slot| (slot.clone(), now)),
-        );
-        self.expired.retain(|slot, at| {
-            let is_kept = status.global.permanent_slots.contains_key(slot)
-                || cluster
-                    .members
-                    .iter()
-                    .any(|it| slot_name(&it.name) == *slot);
-            !is_kept && cluster.forgotten_member() != Some(slot) && now < *at + EXPIRED_SLOT_MAX_AGE
-        });
-        let problem = |slot| {
-            let text = format!(
-                "dropped the slot of {slot}, which has been absent for {} s (member_slots_ttl). It may need a new copy when it returns",
-                ttl.as_secs()
-            );
-            Problem::new(ProblemKind::SlotExpired, &status.name, text)
-        };
-        self.expired.keys().map(problem).collect()
-    }
+        Problem::new(ProblemKind::SlotExpired, &status.name, text)
+    };
+    status.expired_slots.iter().map(problem).collect()
 }

@@ -14,10 +14,9 @@ use primacy_postgres::{LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::cluster::{self, ExpiredSlots};
 use super::expiry::{self, Certificates};
 use super::list::{Change, ProblemList};
-use super::{server, steps, store, writes};
+use super::{cluster, server, steps, store, writes};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
 use crate::overload::{self, unless_overloaded};
@@ -66,7 +65,6 @@ pub(crate) struct Monitor {
 #[derive(Default)]
 struct Memory {
     list: ProblemList,
-    expired_slots: ExpiredSlots,
     survey: Option<Survey>,
     certificates: Certificates,
     backups: super::backups::Backups,
@@ -228,7 +226,7 @@ impl Monitor {
             super::ignored::problems(&status, &self.server),
             super::subscriptions::problems(&status),
             configured::of_member(&effective),
-            memory.expired_slots.problems(&status),
+            cluster::expired_slots(&status),
             self.routers.problems(&status, survey),
             memory.backups.problems(&status, survey),
             Vec::from_iter(memory.own_file.problem.clone()),

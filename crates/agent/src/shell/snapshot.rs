@@ -74,6 +74,7 @@ impl Shell {
                 sealed: memory.seal.promise.as_ref().map(|seal| seal.version),
                 leader_silent_since: silence.map(|silence| clock::instant(silence.since)),
                 seal_counts: memory.seal.counts,
+                expired_slots: memory.slots.expired.keys().cloned().collect(),
                 diverged_consumers: consumers.map(|(at, slots)| (clock::instant(at), slots)),
                 upgrade_problem: machine.upgrade_problem(),
                 next_pass: clock::instant(machine.next_regular_pass()),

@@ -270,6 +270,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         sealed: None,
         leader_silent_since: None,
         seal_counts: SealCounts::default(),
+        expired_slots: Vec::new(),
         diverged_consumers: None,
         upgrade_problem: None,
         next_pass: now,

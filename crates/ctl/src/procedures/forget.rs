@@ -188,7 +188,7 @@ async fn drop_slot(
         {
             sleep(POLL_INTERVAL).await;
         }
-        // The leader must look for problems while it knows that the slot has not just expired.
+        // A leader before 0.5.0 must look for problems while it knows that the slot has not just expired.
         sleep(global.loop_wait).await;
         let _ = request_tests(remote, leader, &json!({"routine": true}), REQUEST_TIMEOUT).await;
     };

@@ -235,8 +235,9 @@ impl Machine {
 
     fn slot_positions(&self, now: Moment) -> Option<BTreeMap<String, Lsn>> {
         let (wal, cluster) = (self.server.wal.as_ref()?, self.last_healthy.as_ref()?);
-        let mut seen = self.memory.slots.seen.clone();
-        let published = slots::published(&self.local, wal, cluster, &self.global, &mut seen, now);
+        let mut progress = self.memory.slots.clone();
+        let published =
+            slots::published(&self.local, wal, cluster, &self.global, &mut progress, now);
         Some(published.slots)
     }
 

@@ -101,6 +101,7 @@ impl Machine {
                 self.memory.bootstrapping = None;
                 self.memory.demotion = None;
                 self.memory.slots.seen.clear();
+                self.memory.slots.expired.clear();
                 // The takeover has written /sync, so an earlier write can no longer apply.
                 self.memory.sync.write_outcome_unknown = !taken_over;
                 self.published.status = None;

@@ -40,7 +40,7 @@ impl Machine {
             wal,
             view,
             &self.global,
-            &mut self.memory.slots.seen,
+            &mut self.memory.slots,
             now,
         );
         status.flushed = flushed;

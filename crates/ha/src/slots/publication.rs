@@ -6,17 +6,20 @@ use std::time::Duration;
 use primacy_config::{ClusterType, GlobalConfig};
 use primacy_model::{Cluster, SlotKind, Status, WalStatus, slot_name};
 
+use super::state::SlotsProgress;
 use crate::situation::Local;
 use crate::time::Moment;
 
-/// Builds `/status` with the slot positions, the leader's position under its own slot name, and the member slots to retain. `seen` tracks
-/// when each member was last present.
+/// Time for which an expired slot is reported. Its member may have left for good.
+const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
+
+/// Builds `/status` with the slot positions, the leader's position under its own slot name, and the member slots to retain.
 pub(crate) fn published(
     local: &Local,
     wal: &WalStatus,
     cluster: &Cluster,
     global: &GlobalConfig,
-    seen: &mut BTreeMap<String, Moment>,
+    SlotsProgress { seen, expired, .. }: &mut SlotsProgress,
     now: Moment,
 ) -> Status {
     let own = slot_name(&local.name);
@@ -50,7 +53,16 @@ pub(crate) fn published(
         seen.insert(own, now);
     }
     let ttl = global.member_slots_ttl.unwrap_or(Duration::ZERO);
-    seen.retain(|_, at| now.since(*at) < ttl);
+    let ended = seen.extract_if(.., |_, at| now.since(*at) >= ttl);
+    expired.extend(ended.map(|(name, _)| (name, now)));
+    expired.retain(|name, at| {
+        let is_kept = global.permanent_slots.contains_key(name)
+            || cluster
+                .members
+                .iter()
+                .any(|it| slot_name(&it.name) == *name);
+        !is_kept && !ttl.is_zero() && now.since(*at) < EXPIRED_SLOT_MAX_AGE
+    });
     let retain = seen.keys().filter(|name| !is_permanent(global, name));
     Status {
         optime: wal.position(),

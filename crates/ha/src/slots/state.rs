@@ -11,6 +11,8 @@ use crate::time::Moment;
 pub struct SlotsProgress {
     /// On the leader: when each member was last seen, by slot name.
     pub seen: BTreeMap<String, Moment>,
+    /// On the leader: when the slot of each absent member has expired.
+    pub expired: BTreeMap<String, Moment>,
     /// What is known about the consumer of each local slot. Empty while another member leads.
     pub uses: BTreeMap<String, SlotUse>,
     /// Earliest time for the next change after a failure.

@@ -69,6 +69,7 @@ pub(super) fn replica() -> StatusSnapshot {
         diagnosis: Arc::default(),
         leader_silent_since: None,
         seal_counts: primacy_ha::SealCounts::default(),
+        expired_slots: Vec::new(),
         diverged_consumers: None,
         upgrade_problem: None,
         next_pass: later,

@@ -773,7 +773,12 @@ fn slots_change_keeps_slots_for_member_slots_ttl() {
         reported.next_back().expect("a status")
     };
     assert_eq!(retained(&mut driver, 1700), ["pg1", "pg2", "pg3"]);
+    // The driver's store never has the list, like one that has lost its keys.
+    assert!(driver.machine.memory().slots.expired.is_empty());
     assert_eq!(retained(&mut driver, 200), ["pg1", "pg2"]);
+    assert!(driver.machine.memory().slots.expired.keys().eq(["pg3"]));
+    retained(&mut driver, 3600);
+    assert!(driver.machine.memory().slots.expired.is_empty());
 }
 
 /// A pass that waits for an answer needs no tick: the agent would be woken again and again for nothing.
