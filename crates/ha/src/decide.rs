@@ -95,7 +95,10 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if !owner && let Some(step) = promotion_without_lock(s, cluster, why) {
         return Ok(step);
     }
-    if !owner && let Some(step) = seal::release(s, cluster, why) {
+    // A standby leader needs WAL too, and no promotion ends its seal.
+    if (!owner || s.global.standby_cluster.is_some())
+        && let Some(step) = seal::release(s, cluster, why)
+    {
         return Ok(step);
     }
     if let Process::Dying(_) = s.server.process {

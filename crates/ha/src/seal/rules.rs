@@ -265,6 +265,10 @@ fn while_sealed(
 
 /// Returns why this member should write `/sync` again.
 fn reason_to_release(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Option<String> {
+    // A demoted site keeps its last /sync, which no leader changes.
+    if s.global.standby_cluster.is_some() {
+        return Some("a standby cluster has no fast failover".into());
+    }
     let leader = cluster.leader_name()?;
     let age = s.now.since(seal.since);
     let is_silent = s.memory.seal.silence.as_ref();

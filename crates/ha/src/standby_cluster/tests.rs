@@ -317,3 +317,22 @@ fn bootstrap_copy_in_a_standby_cluster() {
     let leader = ConnUrl::parse("postgres://pg1:5432/postgres").expect("a URL");
     assert_eq!(source.connection, leader.into());
 }
+
+/// An agent that starts assumes a seal if `/sync` names its member.
+#[test]
+fn seal_end_in_a_demoted_site_lets_each_member_stream() {
+    for world in [leading(), standby("pg2"), unlocked("pg2")] {
+        let world = world.sync("pg3", &["pg1", "pg2"]).with(|w| {
+            w.global.synchronous_mode = primacy_config::SynchronousMode::Off;
+            w.memory.seal.promise = Some(crate::seal::Seal {
+                version: w.cluster.sync.version.unwrap(),
+                since: NOW,
+                leader: w.cluster.leader_name().cloned(),
+                is_effective: false,
+                has_copied: false,
+            });
+        });
+        let sync = world.cluster.sync.clone();
+        assert_eq!(world.step(), Step::Store(StoreStep::TouchSync(sync)));
+    }
+}
