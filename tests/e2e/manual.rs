@@ -164,6 +164,11 @@ async fn archive_of_a_demoted_site_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn leader_of_a_demoted_site_as_root() -> Result<()> {
+    follow(&["tests/manual/demoted-leader.md"], false).await
+}
+
+#[tokio::test]
 async fn changing_leaders_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/changing-leaders.md"], false).await
 }
