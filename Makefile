@@ -6,7 +6,7 @@ EXECUTABLES := $(or $(CARGO_TARGET_DIR),target)/debug
 NEXTEST := $(CARGO) nextest run --workspace --locked
 
 .PHONY: help setup build deb dist demo test test-full test-long test-upgrade test-patroni test-docs test-deb test-dist test-container \
-    test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos fuzz audit bench docs fmt lint lint-scripts
+    test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos soak fuzz audit bench docs fmt lint lint-scripts
 
 help:
 	@echo 'make demo          three members that survive the loss of their primary'
@@ -124,6 +124,12 @@ chaos:
 	$(CARGO) build --locked -p primacy -p primacy-chaos
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
 	    exec $$as_root scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
+
+# Takes an hour. With EXECUTABLE, nothing is built.
+soak: $(if $(EXECUTABLE),,build)
+	@scripts/setup.sh tests root pgbackrest
+	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
+	    $$as_root scripts/alone.sh scripts/manual.py --executable "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" tests/manual/soak.md
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target, for at most FUZZ_SECONDS (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
