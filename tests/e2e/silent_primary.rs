@@ -293,8 +293,9 @@ async fn a_second_candidate_continues_if_the_first_is_lost_after_its_seal_as_roo
         .dynamic("synchronous_node_count", json!(2));
     let mut scenario = Scenario::start(cluster).await?;
     let (cluster, old) = (&mut scenario.cluster, scenario.old);
-    // The first candidate needs a second for its lease, and is lost before it sends its transaction.
-    cluster.delay_store(Duration::from_millis(500))?;
+    // The first candidate needs a round trip for its lease, and is lost before it sends its transaction. The second one waits 1.5 s
+    // for it. A read on a new connection takes two round trips, which must fit into the other half of the seal.
+    cluster.delay_store(Duration::from_millis(300))?;
     cluster.agents[old].kill_node().await?;
     let first = wait_until("a candidate", cluster.timing.failover(), async || {
         let mut agents = cluster.agents.iter();
