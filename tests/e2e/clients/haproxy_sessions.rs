@@ -47,10 +47,7 @@ async fn a_pool_that_takes_all_connections_keeps_them() -> Result<()> {
     })
     .await?;
     let mut pool = Vec::new();
-    wait_until("the first checks", cluster.timing.failover(), async || {
-        sql::execute(proxy.primary_port, "CREATE TEMPORARY TABLE writable ()").await
-    })
-    .await?;
+    wait_first_checks(&cluster, &proxy).await?;
     for _ in 0..10 {
         pool.push(sql::connect(proxy.primary_port, "pool").await?);
     }
@@ -88,10 +85,24 @@ mod long {
     }
 }
 
+/// Until then, HAProxy also routes to the standbys, and closes those sessions later.
+async fn wait_first_checks(cluster: &TestCluster, proxy: &HaProxy) -> Result<()> {
+    wait_until("the first checks", cluster.timing.failover(), async || {
+        let log = proxy.process.log();
+        for standby in cluster.others(cluster.leader().await?) {
+            let line = format!("primary/{} is DOWN", cluster.agents[standby].name);
+            ensure!(log.contains(&line), "{log}");
+        }
+        Ok(())
+    })
+    .await
+}
+
 async fn silences(builder: ClusterBuilder) -> Result<()> {
     // The lease must outlast the frozen agent.
     let mut cluster = builder.dynamic("ttl", json!(30)).start().await?;
     let mut proxy = HaProxy::start(&cluster).await?;
+    wait_first_checks(&cluster, &proxy).await?;
     let leader = cluster.wait_healthy().await?;
     let writer = Writer::start(100, Target::Port(proxy.primary_port));
     writer.wait_progress(cluster.timing.failover()).await?;
@@ -137,6 +148,7 @@ async fn successors(builder: ClusterBuilder, faults: &[Fault]) -> Result<()> {
     // A deposed primary must run for long enough that only HAProxy can have closed its sessions.
     let mut cluster = builder.dynamic("ttl", json!(15)).start().await?;
     let proxy = HaProxy::start(&cluster).await?;
+    wait_first_checks(&cluster, &proxy).await?;
     let writer = Writer::start(100, Target::Port(proxy.primary_port));
     let direct = cluster.direct_writers();
     for &fault in faults {
