@@ -470,6 +470,14 @@ impl Shell {
             ),
         };
         self.take_settings(self.settings(job_role(&job)));
+        // These bring the cached configuration of their source, which may be another site or an old backup.
+        self.postgres.pending.parameters |= matches!(
+            job,
+            Job::Bootstrap
+                | Job::BootstrapStandbyLeader { .. }
+                | Job::CreateReplica { .. }
+                | Job::Rewind { .. }
+        );
         let data_version = self.machine.server().0.major_version;
         let is_other_version = data_version.is_some_and(|it| it != self.postgres.version / 10_000);
         let runs_postgres = matches!(
