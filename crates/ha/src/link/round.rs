@@ -174,7 +174,7 @@ impl Round<'_> {
                     ProblemKind::BothSitesWritable,
                     format!(
                         "both {earlier} and {later} accept writes, and {later} was promoted last. To keep the data of {later}, and save \
-                         the other commits as files, {remedy}"
+                         the other commits as files, {remedy}. If that promotion was a test, demote {later} instead"
                     ),
                 )),
                 SiteRole::ReadOnly => Some((
