@@ -122,6 +122,15 @@ impl Wanted {
                     )));
                 }
             }
+            let timeline = lineage.timeline;
+            if let Some(last) = reader.timelines(&catalog).pop_last()
+                && last < timeline
+            {
+                return Err(Error::NotPossible(format!(
+                    "the archive has nothing of timeline {timeline}, as after a switch of sites or an outage of the archive. \
+                     For a target before that, use --timeline {last}"
+                )));
+            }
             let coverage = reader.coverage(&catalog, lineage).await;
             match coverage.plan(&self.target, label, self.timeline.is_some()) {
                 Err(Error::NotPossible(reason)) if is_former => Err(Error::NotPossible(format!(
@@ -157,7 +166,9 @@ impl Wanted {
             || self.target == Target::Latest && self.timeline.is_none() && self.backup.is_none();
         let system = (cluster.initialize.system_identifier()).map(ToString::to_string);
         let damaged = global_config(cluster).backup.results.damaged;
-        if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
+        if global_config(cluster).standby_cluster.is_some() {
+            progress.step("This is a standby cluster, so the archive may lack the last commits of the primary site.");
+        } else if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
             let archived = async {
                 let session = member.session(leader).await?;
                 let (point, file) = mark(&session).await?;
