@@ -87,6 +87,8 @@ pub struct Coverage {
     listed_end: u64,
     /// The results of [`Coverage::searches`].
     pub(super) tails: BTreeMap<Lsn, Tail>,
+    /// A primary will archive the rest of its WAL before the restore.
+    pub will_grow: bool,
 }
 
 impl Coverage {
@@ -120,6 +122,7 @@ impl Coverage {
             segment_size: size,
             stored_at: listing.stored_at.clone(),
             tails: BTreeMap::new(),
+            will_grow: false,
             lineage,
         }
     }

@@ -258,6 +258,10 @@ impl Coverage {
             ));
         };
         obstacle = tail.error.clone().or(obstacle);
+        let has_passed = wanted.is_end() || matches!(wanted, Target::Time(_));
+        if self.will_grow && has_passed && obstacle.is_none() {
+            return Ok(wanted.clone());
+        }
         if end <= self.lineage.begin() {
             obstacle.get_or_insert(format!("the archive has no WAL of timeline {timeline}"));
         }

@@ -2,7 +2,7 @@
 
 use primacy_client::global_config;
 use primacy_model::readable_size;
-use primacy_postgres::backup::{Places, Target, utc};
+use primacy_postgres::backup::{Places, utc};
 
 use super::marker::Marker;
 use super::preparation::require_space;
@@ -56,29 +56,13 @@ pub(super) async fn run(
     .zip(last_timeline(&cluster));
     let archives = repository.is_archive
         && !cluster.is_unlocked()
+        && global_config(&cluster).standby_cluster.is_none()
         && wanted
             .timeline
             .is_none_or(|it| Some(it) == last_timeline(&cluster));
-    let plan = match (
-        wanted
-            .plan(&repository, own.clone(), &damaged, &progress)
-            .await,
-        &wanted.target,
-    ) {
-        (Err(error), Target::Time(time)) if archives => {
-            let latest = Wanted {
-                target: Target::Latest,
-                ..wanted.clone()
-            };
-            let plan = latest
-                .plan(&repository, own, &damaged, &progress)
-                .await
-                .ok();
-            plan.filter(|it| it.backup.end <= *time && it.last_commit < Some(*time))
-                .ok_or(error)?
-        }
-        (plan, _) => plan?,
-    };
+    let plan = wanted
+        .preview(&repository, own, &damaged, archives, &progress)
+        .await?;
     if replaces {
         replace::require_same_system(&cluster, &plan)?;
     }

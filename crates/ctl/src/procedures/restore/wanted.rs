@@ -91,6 +91,19 @@ impl Wanted {
         damaged: &BTreeSet<String>,
         progress: &Progress,
     ) -> Result<RestorePlan, Failure> {
+        self.preview(repository, own, damaged, false, progress)
+            .await
+    }
+
+    /// Like [`Wanted::plan`]. If a primary `will_archive` its last WAL, the result is only for display.
+    pub(super) async fn preview(
+        &self,
+        repository: &Repository,
+        own: Option<(String, Timeline)>,
+        damaged: &BTreeSet<String>,
+        will_archive: bool,
+        progress: &Progress,
+    ) -> Result<RestorePlan, Failure> {
         let repository = &repository.clone().numbered(self.repo);
         let plan = async {
             let (mut catalog, label) =
@@ -131,7 +144,8 @@ impl Wanted {
                      For a target before that, use --timeline {last}"
                 )));
             }
-            let coverage = reader.coverage(&catalog, lineage).await;
+            let mut coverage = reader.coverage(&catalog, lineage).await;
+            coverage.will_grow = will_archive && !is_former;
             match coverage.plan(&self.target, label, self.timeline.is_some()) {
                 Err(Error::NotPossible(reason)) if is_former => Err(Error::NotPossible(format!(
                     "the backup {} and its WAL are from before a major upgrade, or of another cluster, and lack all later commits: {reason}",
