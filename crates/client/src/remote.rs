@@ -66,7 +66,7 @@ impl Remote {
             .filter(|it| it.is_embedded || it.responding() > 0);
         let divided = |it: &Majority| {
             let text = format!(
-                "{} of {} members of the store respond, but no majority confirms a read. Check the network between them",
+                "{} of {} members of the store respond, but no majority confirms a read. Check their logs, and the network between them",
                 it.responding(),
                 it.members.len()
             );

@@ -531,7 +531,7 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
         }
         if let Some((count, directory)) = server.archive_backlog() {
             let text = format!(
-                "{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running; its log contains the error. It frees their space when the archive accepts them. If every repository has the same files, delete that directory",
+                "{count} WAL files of a former primary wait for the archive in {1} on {0}. Keep its agent running, and check its log for errors. It frees their space when the archive accepts them. If every repository has the same files, delete that directory",
                 self.name,
                 directory.display()
             );

@@ -245,7 +245,7 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
         store.read(&prefix, store_deadline()).await
     {
         refuse!(
-            "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check the network between them"
+            "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check their logs, and the network between them"
         );
     }
     if format == Format::Pretty {
