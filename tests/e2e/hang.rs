@@ -70,6 +70,7 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
         journal.contains("demoting self because PostgreSQL hangs (connection)"),
         "{journal}"
     );
+    ensure!(journal.contains(r#""hung":"PT"#), "{journal}");
     writer.wait_progress(cluster.timing.failover()).await?;
     ensure!(cluster.wait_healthy().await? == new);
 

@@ -202,7 +202,8 @@ impl LeadershipEnd<'_> {
         let is_requested = stop.map_or(
             requested.is_some() && expired.is_none(),
             is!(Event::Stopping {
-                is_switchover: true
+                is_switchover: true,
+                ..
             }),
         );
         let is_deposed = self
@@ -255,8 +256,14 @@ impl LeadershipEnd<'_> {
             (witness, Event::StreamEnded, Event::StreamBegan),
         ];
         let lasting = lasting.map(|(member, failure, end)| self.lasting(member, &failure, &end));
+        let stopped = stop.map(|it| match it.event {
+            Some(Event::Stopping {
+                hung: Some(hung), ..
+            }) => earlier(it.at, hung),
+            _ => it.at,
+        });
         let signs = [
-            stop.map(|it| it.at)
+            stopped
                 .or(requested.filter(|_| is_requested))
                 .or(silent)
                 .or(last_renewal),

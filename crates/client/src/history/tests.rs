@@ -198,6 +198,24 @@ fn a_promotion_is_confirmed_only_if_each_acquisition_before_it_was() {
 }
 
 #[test]
+fn an_outage_begins_with_the_hang_before_the_stop() {
+    for (stored, began) in [
+        (
+            r#"{"type":"stopping","is_switchover":false,"hung":"PT1M"}"#,
+            10,
+        ),
+        (r#"{"type":"stopping","is_switchover":false}"#, 70),
+    ] {
+        let changes = LeaderChange::of_journal(&MergedJournal::new(vec![
+            with_event(0, "b", "a", JournalEvent::StreamBegan),
+            with_event(70_000, "a", "a", serde_json::from_str(stored).unwrap()),
+            with_event(80_000, "b", "b", JournalEvent::Writable),
+        ]));
+        assert_eq!(changes[0].began.as_second(), began);
+    }
+}
+
+#[test]
 fn lost_commits_belong_to_the_failover_that_lost_them() {
     let lost = primacy_model::LostCommits {
         leader: "c".into(),

@@ -14,6 +14,7 @@ use crate::decision::{
 };
 use crate::lease::state::Lease;
 use crate::race::failover_limitation;
+use crate::server::hang;
 use crate::time::Moment;
 
 impl Machine {
@@ -130,6 +131,7 @@ impl Machine {
                 ..
             }) => JournalEvent::Stopping {
                 is_switchover: *reason == StopReason::Demotion(DemotionMode::Graceful),
+                hung: hang::verdict(&self.server.probes).and_then(|it| it.1.try_into().ok()),
             },
             Step::Store(StoreStep::ReleaseLeader { optime }) => {
                 JournalEvent::Releasing { wal_end: *optime }
@@ -232,6 +234,7 @@ impl Machine {
             repeated: 0,
             event: Some(JournalEvent::Stopping {
                 is_switchover: false,
+                hung: None,
             }),
         }));
     }

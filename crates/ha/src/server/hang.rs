@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const EXIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the probe that has shown a hang for longest, and that time. While WAL is still flushed, an unresponsive disk is only busy.
-fn verdict(probes: &Probes) -> Option<(&'static str, Duration)> {
+pub(crate) fn verdict(probes: &Probes) -> Option<(&'static str, Duration)> {
     let mut verdict = *probes;
     verdict.disk = probes.disk.map(|disk| disk.min(probes.wal_still));
     verdict.unanswered().max_by_key(|(_, since)| *since)

@@ -44,6 +44,9 @@ pub enum JournalEvent {
     /// The member stops PostgreSQL, and so ends a leadership if it has one.
     Stopping {
         is_switchover: bool,
+        /// How long the server has not responded.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        hung: Option<SignedDuration>,
     },
     /// The last `Stopping` had no effect.
     StopPostponed,
@@ -99,12 +102,14 @@ impl JournalRecord {
             _ if self.event.is_some() => return,
             JournalKind::Step if step.starts_with("start: switchover") => Event::Stopping {
                 is_switchover: true,
+                hung: None,
             },
             JournalKind::Step
                 if step.starts_with("start: demot") || step.starts_with("start: shutdown") =>
             {
                 Event::Stopping {
                     is_switchover: false,
+                    hung: None,
                 }
             }
             JournalKind::Step if step.starts_with("release the leader") => {
