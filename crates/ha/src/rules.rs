@@ -300,7 +300,7 @@ rules! {
         remedy: "None. The old leader returns as a replica.",
     }
     SealEnd = "seal.end" {
-        condition: "A standby that refuses WAL writes `/sync` again if the leader responds, or after 3 s without a new leader.",
+        condition: "A standby that refuses WAL writes `/sync` again if the leader responds, after 3 s without a new leader, or in a standby cluster.",
         reason: "Only a later version of `/sync` proves that no delayed takeover can apply.",
         remedy: "None. `primacy why` prints why no member took over.",
     }
