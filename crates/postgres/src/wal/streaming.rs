@@ -83,6 +83,8 @@ fn remedy(error: &Error, is_remote: bool) -> &'static str {
         "28000" | "28P01" => {
             "check authentication.replication and the replication lines of pg_hba.conf on the upstream server"
         }
+        // cannot_connect_now, and the other shutdowns
+        code if code.starts_with("57") => "wait until the upstream server runs again",
         // too_many_connections
         "53300" => "raise max_wal_senders on the upstream server",
         // undefined_object: the slot
