@@ -3,6 +3,7 @@
 
 mod archive;
 mod bootstrap;
+mod crashing;
 mod encryption;
 mod following;
 mod hanging;

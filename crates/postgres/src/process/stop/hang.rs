@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use primacy_model::PostmasterIdentity;
-use tokio::time::sleep;
+use primacy_model::{ControlState, PostmasterIdentity};
+use tokio::time::{Instant, sleep};
 
 use super::{PROGRESS_INTERVAL, StopPolicy, Successors};
 use crate::Server;
@@ -13,6 +13,9 @@ use crate::process::postmaster;
 
 /// Maximum time without progress on a disk that counts as hung. The shutdown may not need that disk, and standbys get the last commits.
 const HUNG_DISK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum time without progress in a crash recovery. If a fast shutdown interrupts one, the postmaster can wait for its checkpointer for ever.
+const CRASHED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the processes of a server have done so far.
 #[derive(PartialEq)]
@@ -66,6 +69,14 @@ impl<'a> HangWatch<'a> {
         );
     }
 
+    async fn has_crashed(&self) -> bool {
+        let control = self
+            .server
+            .control_file(Instant::now() + PROGRESS_INTERVAL)
+            .await;
+        control.is_ok_and(|it| it.data.state == ControlState::InCrashRecovery)
+    }
+
     async fn until_still(&self, is_stopping: bool) {
         if self.timeout.is_zero() {
             return std::future::pending().await;
@@ -97,7 +108,9 @@ impl<'a> HangWatch<'a> {
                 true => still + PROGRESS_INTERVAL,
                 false => Duration::ZERO,
             };
-            if limit.is_some_and(|it| still >= it) {
+            if limit.is_some_and(|it| still >= it)
+                || still >= CRASHED_TIMEOUT && self.has_crashed().await
+            {
                 return;
             }
             seen = Some(work);

@@ -1,0 +1,53 @@
+//! A shutdown that meets the recovery from a crashed backend.
+
+mod full {
+    use primacy_model::ControlState;
+    use primacy_postgres::{StopMode, StopPolicy, StopRequest};
+    use tokio::time::{Duration, sleep, timeout_at};
+
+    use crate::scratch::{Scratch, soon};
+
+    crate::server_test!(
+        crashing::full,
+        a_fast_shutdown_ends_during_crash_recovery,
+        {
+            let scratch = Scratch::new();
+            let node = scratch.primary("one").await;
+            node.sql("CREATE TABLE replayed AS SELECT generate_series(1, 1000000)");
+            assert!(
+                node.try_sql("COPY (SELECT) TO PROGRAM 'kill -9 $PPID'")
+                    .is_err()
+            );
+            let recovery = async {
+                let state = async || Some(node.server.control_file(soon()).await.ok()?.data.state);
+                while state().await != Some(ControlState::InCrashRecovery) {
+                    sleep(Duration::from_millis(5)).await;
+                }
+            };
+            timeout_at(soon(), recovery)
+                .await
+                .expect("a crash recovery");
+
+            let request = StopRequest {
+                mode: StopMode::Fast,
+                checkpoint: false,
+                timeout: None,
+                events: None,
+            };
+            let policy = StopPolicy {
+                hang_timeout: Duration::from_secs(3600),
+                ..StopPolicy::default()
+            };
+            let stop = node
+                .server
+                .stop_announced(request, &policy, async { Ok(()) });
+            timeout_at(soon(), stop)
+                .await
+                .expect("the end of the shutdown")
+                .unwrap();
+            node.start(None).await;
+            node.until_primary().await;
+            assert_eq!(node.sql("SELECT count(*) FROM replayed"), "1000000");
+        }
+    );
+}
