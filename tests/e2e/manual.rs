@@ -119,6 +119,11 @@ async fn loss_of_the_first_hosts_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn recovery_from_an_outdated_store_as_root() -> Result<()> {
+    follow(&["tests/manual/outdated-store.md"], false).await
+}
+
+#[tokio::test]
 async fn votes_follow_the_hosts_as_root() -> Result<()> {
     follow(&["tests/manual/voters.md"], false).await
 }

@@ -156,6 +156,7 @@ mod tests {
             standbys: vec![standby.into()],
             quorum: 0,
             promoted_from: None,
+            is_recovered: false,
             version,
         }
     }

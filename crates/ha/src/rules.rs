@@ -749,7 +749,7 @@ rules! {
         remedy: "Check whether `pg_controldata` works, and the permissions of the data directory.",
     }
     DataRepairKeys = "data.repair-keys" {
-        condition: "Missing or damaged `/initialize` and `/config` keys are written again from what this member knows.",
+        condition: "Missing or damaged `/initialize` and `/config` keys are written again from what this member knows, and so is `/sync` after `store recover`.",
         reason: "Members cannot join, and the configuration cannot be changed, without these keys.",
         remedy: "Unless an operator deleted the keys, check the store.",
     }

@@ -358,6 +358,7 @@ mod tests {
                 standbys: vec!["pg1".into()],
                 quorum: 0,
                 promoted_from: None,
+                is_recovered: false,
                 version: Some(V),
             };
             let document = cluster_document(&cluster, "demo");

@@ -19,6 +19,8 @@ pub struct SyncState {
     /// In quorum mode, until all standbys have streamed from the leader: the lowest timeline from which a member was promoted since they
     /// last did. Each later number may belong to several timelines. Patroni ignores it.
     pub promoted_from: Option<Timeline>,
+    /// The value is from a recovered copy of the store, and no leader has written it since. The standbys may have been replaced.
+    pub is_recovered: bool,
     /// The version to compare with when changing the key; `None` when there is no key.
     pub version: Option<Version>,
 }
@@ -62,6 +64,7 @@ impl SyncState {
                 .and_then(|q| u32::try_from(q).ok())
                 .unwrap_or(0),
             promoted_from: number("promoted_from").and_then(Timeline::known),
+            is_recovered: value["recovered"] == true,
             version: Some(version),
         }
     }
@@ -92,6 +95,9 @@ impl SyncState {
         }
         if let Some(timeline) = self.promoted_from {
             map.insert("promoted_from".into(), json!(timeline));
+        }
+        if self.is_recovered {
+            map.insert("recovered".into(), json!(true));
         }
         Value::Object(map).to_string()
     }
@@ -144,6 +150,7 @@ mod tests {
             standbys: vec!["c".into(), "b".into()],
             quorum: 1,
             promoted_from: None,
+            is_recovered: false,
             version: None,
         };
         assert_eq!(
@@ -167,6 +174,7 @@ mod tests {
             standbys: vec!["b".into(), "c,d".into()],
             quorum: 0,
             promoted_from: None,
+            is_recovered: false,
             version: Some(V),
         };
         let json = state.to_json();
@@ -200,6 +208,7 @@ mod tests {
                 standbys: names.into_iter().map(MemberName::from).collect(),
                 quorum,
                 promoted_from: Timeline::known(timeline),
+                is_recovered: false,
                 version: Some(V),
             };
             prop_assert_eq!(SyncState::from_json(&state.to_json(), V), state);

@@ -93,6 +93,7 @@ fn synchronous() -> Cluster {
         standbys: vec!["pg2".into()],
         quorum: 0,
         promoted_from: None,
+        is_recovered: false,
         version: Some(Version(1)),
     };
     Cluster { sync, ..cluster() }

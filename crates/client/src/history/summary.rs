@@ -49,7 +49,9 @@ pub fn summary(
             format!("no synchronous commit is missing: {to} was a confirmed standby")
         }
         Commits::Unconfirmed => {
-            format!("the last acknowledged commits can be missing: {to} was no synchronous standby")
+            format!(
+                "the last acknowledged commits can be missing: {to} was not known to be synchronous"
+            )
         }
         Commits::Unknown => {
             format!("unknown: no journal shows whether {to} was a synchronous standby")

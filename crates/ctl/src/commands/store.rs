@@ -4,9 +4,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use itertools::Itertools;
-use primacy_client::store_deadline;
+use primacy_client::{Remote, store_deadline};
 use primacy_config::{DcsSection, HostPort};
-use primacy_dcs::{Host, Majority, StoreMemberState};
+use primacy_dcs::{ClusterStore, Host, Majority, Namespace, Outcome, StoreError, StoreMemberState};
 use primacy_raft::{Backup, MemberChange, Overview, Remains};
 use tokio::time::Instant;
 
@@ -119,7 +119,8 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
     if remains.has_data() {
         context.print(format!(
         "The store has lost its majority: {lost} cannot decide. {survivor} can continue alone with its own data. Given up are all \
-         changes that it has not received, also if they were acknowledged, and the data of all other members."
+         changes that it has not received, also if they were acknowledged, and the data of all other members. A member that \
+         was down or cut off before the others may then lead without their later commits."
     ))?;
     } else {
         context.print(format!("No host that responds has data of the store. {survivor} can create an empty one. A standby then leads only after \
@@ -138,6 +139,11 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         .recover(&remains, Instant::now() + CHANGE_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
+    if let Err(error) = mark_recovered(&context.connect()?).await {
+        context.print(format!(
+            "If the leader changes now, `primacy why` may overlook lost commits: {error}"
+        ))?;
+    }
     status(context).await?;
     context.print(match is_generated(context)? {
         true => "One voter survives no failure. Hosts that return or join get their votes as soon as three hosts run.",
@@ -147,6 +153,31 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         "A host that was given up joins the new store when it boots. It must then be able to reach {survivor}, or another host that is \
          in the cluster now: without that, a majority of the old store revives it, with a second primary."
     ))
+}
+
+/// Marks each `/sync`, so that a failover by its old value counts as one that can lose commits. The former primary then saves its rows.
+async fn mark_recovered(remote: &Remote) -> Result<(), StoreError> {
+    let (mut namespace, deadline) = (Namespace::new(&remote.namespace), store_deadline());
+    namespace.replace(
+        remote
+            .store
+            .read(namespace.prefix(), deadline)
+            .await?
+            .entries,
+    );
+    for (scope, cluster) in namespace.take_changes() {
+        let store = ClusterStore::new(remote.store.clone(), &remote.namespace, &scope);
+        let mut sync = cluster.unwrap_or_default().sync;
+        // A sealed standby writes the same value again.
+        while sync.is_active() {
+            sync.is_recovered = true;
+            match store.write_sync(&sync, sync.version, deadline).await? {
+                Outcome::Done(_) => break,
+                Outcome::ConditionFailed => sync = store.read(deadline).await?.sync,
+            }
+        }
+    }
+    Ok(())
 }
 
 fn is_generated(context: &Context) -> Result<bool, Failure> {
@@ -237,12 +268,8 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
         );
     }
     // Members that respond to this host may not reach each other.
-    let prefix = format!(
-        "{}.status",
-        primacy_dcs::Namespace::new(&remote.namespace).prefix()
-    );
-    if let Err(primacy_dcs::StoreError::Unavailable { reason, .. }) =
-        store.read(&prefix, store_deadline()).await
+    let prefix = format!("{}.status", Namespace::new(&remote.namespace).prefix());
+    if let Err(StoreError::Unavailable { reason, .. }) = store.read(&prefix, store_deadline()).await
     {
         refuse!(
             "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check their logs, and the network between them"

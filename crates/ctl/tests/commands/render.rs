@@ -76,6 +76,7 @@ fn synchronous(cluster: Cluster, leader: &str, standbys: &[&str]) -> Cluster {
         standbys,
         quorum: 1,
         promoted_from: None,
+        is_recovered: false,
         version: Some(V),
     };
     Cluster { sync, ..cluster }

@@ -1,6 +1,6 @@
 //! Lets the leader repair keys in the store.
 
-use primacy_model::{Cluster, Initialize};
+use primacy_model::{Cluster, Initialize, SyncState};
 
 use crate::decision::{InitializePrecondition, Step, StoreStep};
 use crate::reasons::Reasons;
@@ -48,6 +48,17 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         );
         why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));
+    }
+    if cluster.sync.is_recovered && s.wants_sync() && cluster.sync.has_leader(s.me()) {
+        why.record(
+            Rule::DataRepairKeys,
+            "/sync is from a recovered copy of the store",
+        );
+        why.summary("writing /sync once more");
+        return Some(Step::Store(StoreStep::WriteSync(SyncState {
+            is_recovered: false,
+            ..cluster.sync.clone()
+        })));
     }
     None
 }

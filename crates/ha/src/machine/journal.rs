@@ -158,6 +158,7 @@ impl Machine {
                 JournalEvent::Acquiring {
                     is_confirmed: waits
                         && view.sync.has_member(&self.local.name)
+                        && !view.sync.is_recovered
                         && !lacks_votes
                         && !is_forced
                         && !self.has_lost_wal(),

@@ -192,6 +192,7 @@ fn maintain_quorum(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> O
             Some(Step::Store(StoreStep::WriteSync(SyncState {
                 leader: Some(s.me().clone()),
                 promoted_from: sync.promoted_from.filter(|_| !all_stream(wal, &voters)),
+                is_recovered: false,
                 standbys: voters,
                 quorum: u32::try_from(quorum).unwrap_or(u32::MAX),
                 version: sync.version,
@@ -462,6 +463,7 @@ fn before_quorum_promotion(
                 .collect(),
             quorum: sync.quorum,
             promoted_from: promoted_from(s, cluster),
+            is_recovered: false,
             version: sync.version,
         })));
     }
@@ -555,6 +557,7 @@ fn write(s: &Situation<'_>, cluster: &Cluster, standbys: BTreeSet<MemberName>) -
         standbys: standbys.into_iter().collect(),
         quorum: 0,
         promoted_from: None,
+        is_recovered: false,
         version: cluster.sync.version,
     }))
 }

@@ -152,6 +152,7 @@ fn race_replaced_primary_until_its_wal_was_compared() {
             standbys: vec!["pg1".into()],
             quorum,
             promoted_from: None,
+            is_recovered: false,
             version: Some(Version(1)),
         };
         driver.pass_time(CYCLE, |_| false);
@@ -183,6 +184,7 @@ fn superseded() -> Driver {
         standbys: vec!["pg1".into()],
         quorum: 1,
         promoted_from: None,
+        is_recovered: false,
         version: Some(Version(1)),
     };
     driver

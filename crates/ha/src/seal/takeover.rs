@@ -244,6 +244,7 @@ fn take_over(s: &Situation<'_>, cluster: &Cluster, leader: &MemberName) -> Optio
             standbys,
             quorum: sync.quorum,
             promoted_from: promoted_from(s, cluster),
+            is_recovered: false,
             version: sync.version,
         },
     })))

@@ -477,6 +477,7 @@ fn seal_takeover_replaces_the_versions_that_were_read() {
             standbys: vec!["pg1".into(), "pg3".into()],
             quorum: 1,
             promoted_from: Some(Timeline(1)),
+            is_recovered: false,
             version: Some(SYNC),
         }
     );

@@ -199,6 +199,7 @@ impl World {
             standbys: standbys.iter().map(|name| (*name).into()).collect(),
             quorum: 0,
             promoted_from: None,
+            is_recovered: false,
             version: Some(Version(5)),
         };
         self

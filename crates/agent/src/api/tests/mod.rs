@@ -218,6 +218,7 @@ fn listed_in_sync(cluster: &mut Cluster) {
         standbys: vec![MemberName::from("PG1")],
         quorum: 0,
         promoted_from: None,
+        is_recovered: false,
         version: Some(Version(1)),
     };
 }
