@@ -64,10 +64,15 @@ mod long {
         run(&programs::pgbackrest()?, LONG, None).await
     }
 
-    /// The pgBackRest of Debian 12 knows no version after 15.
+    /// The pgBackRest of Debian 12 knows no version after 15, and the one that comes with 13 none after that.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn installed_pgbackrest_and_upgrade_from_13() -> Result<()> {
-        run(&programs::pgbackrest()?, LONG, Some(upgrade_target()?)).await
+        run(
+            "/usr/bin/pgbackrest".as_ref(),
+            LONG,
+            Some(upgrade_target()?),
+        )
+        .await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
