@@ -145,6 +145,7 @@ async fn run(pgbackrest: &Path, steps: &str, upgrade: Option<(u32, PathBuf)>) ->
         tally: Tally::default(),
     };
     run.enable().await?;
+    run.check().await?;
     for (number, step) in (1..).zip(&steps) {
         let result = run.step(*step).await;
         result.with_context(|| format!("step {number}, {step:?}, of {repetition}"))?;
