@@ -56,6 +56,8 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("DateStyle", "ISO"),
     ("exit_on_error", "off"),
     ("local_preload_libraries", ""),
+    // With `enable_seqscan = off` or a low `jit_above_cost`, each query of a catalog would take seconds to compile.
+    ("jit", "off"),
 ];
 
 /// The same for parameters that older versions do not know.

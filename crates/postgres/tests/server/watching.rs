@@ -313,6 +313,18 @@ server_test!(
     }
 );
 
+server_test!(watching, the_agents_queries_are_not_compiled, {
+    let scratch = Scratch::new();
+    let node = scratch.primary("pg1").await;
+    node.sql("ALTER ROLE boss SET jit_above_cost = 0");
+    let server = Server::new((*node.server.settings()).clone());
+    let seen = server.observe(Default::default(), soon()).await;
+    assert!(seen.wal.is_some(), "{seen:?}");
+    let has_compiler = "SELECT bool_or(pg_read_file('/proc/' || pid || '/maps', 0, 1000000, true) LIKE '%llvmjit%') \
+                        FROM pg_stat_activity WHERE application_name = 'Patroni heartbeat'";
+    assert_eq!(node.sql(has_compiler), "f");
+});
+
 server_test!(watching, refused_logins_are_known_before_they_matter, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
