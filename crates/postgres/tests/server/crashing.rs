@@ -1,7 +1,6 @@
 //! A shutdown that meets the recovery from a crashed backend.
 
 mod full {
-    use primacy_model::ControlState;
     use primacy_postgres::{StopMode, StopPolicy, StopRequest};
     use tokio::time::{Duration, sleep, timeout_at};
 
@@ -13,14 +12,20 @@ mod full {
         {
             let scratch = Scratch::new();
             let node = scratch.primary("one").await;
-            node.sql("CREATE TABLE replayed AS SELECT generate_series(1, 1000000)");
+            node.sql("CREATE TABLE replayed AS SELECT 1");
+            // The signal must arrive before replay begins. PostgreSQL first syncs each file.
+            node.sql("ALTER SYSTEM SET fsync = on");
+            node.sql("SELECT pg_reload_conf()");
+            for number in 0..50_000 {
+                std::fs::write(node.data_dir.join(format!("file{number}")), "").unwrap();
+            }
             assert!(
                 node.try_sql("COPY (SELECT) TO PROGRAM 'kill -9 $PPID'")
                     .is_err()
             );
             let recovery = async {
-                let state = async || Some(node.server.control_file(soon()).await.ok()?.data.state);
-                while state().await != Some(ControlState::InCrashRecovery) {
+                let log = || std::fs::read_to_string(scratch.path("one.log")).unwrap();
+                while !log().contains("was interrupted") {
                     sleep(Duration::from_millis(5)).await;
                 }
             };
@@ -47,7 +52,7 @@ mod full {
                 .unwrap();
             node.start(None).await;
             node.until_primary().await;
-            assert_eq!(node.sql("SELECT count(*) FROM replayed"), "1000000");
+            assert_eq!(node.sql("SELECT count(*) FROM replayed"), "1");
         }
     );
 }
