@@ -342,6 +342,7 @@ async fn start(
     let request = StartRequest {
         recovery,
         leader_timeline: options.leader_timeline,
+        last_position: options.last_position,
         keeps_restore: options.keeps_restore,
         timeout,
         cancel: context.cancel.clone(),

@@ -56,6 +56,12 @@ async fn second_repository_and_stray_timeline_with_pgbackrest() -> Result<()> {
     run(&programs::pgbackrest()?, STRAY, None).await
 }
 
+/// Without a restartpoint since the fork, the standby could follow the copy's timeline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blackout_after_a_stray_timeline_with_pgbackrest() -> Result<()> {
+    run(&programs::pgbackrest()?, "Flood Stray LoseAll Return", None).await
+}
+
 mod long {
     use super::*;
 

@@ -24,7 +24,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 
 /// Returns the published positions, if they describe the local system.
-fn published<'a>(cluster: &'a Cluster, server: &Observation) -> Option<&'a FlushedWal> {
+pub(crate) fn published<'a>(cluster: &'a Cluster, server: &Observation) -> Option<&'a FlushedWal> {
     let flushed = cluster.status.flushed.as_ref()?;
     (server.system_identifier.as_ref() == Some(&flushed.system)).then_some(flushed)
 }

@@ -14,7 +14,7 @@ pub(crate) mod successors;
 #[cfg(test)]
 mod tests;
 
-use primacy_model::{Cluster, Role};
+use primacy_model::{Cluster, Lsn, Role, Timeline};
 
 use self::state::StartOptions;
 use crate::decision::{Step, StoreStep};
@@ -22,7 +22,7 @@ use crate::reasons::{Reasons, RuleResult};
 use crate::rewind::state::RewindState;
 use crate::rules::Rule;
 use crate::situation::{Situation, StoreView};
-use crate::{follow, promotion};
+use crate::{follow, lost_wal, promotion};
 
 pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
     let StoreView::Seen(cluster) = s.store else {
@@ -32,12 +32,22 @@ pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
             ..StartOptions::default()
         };
     };
+    let leader_timeline = follow::primary_timeline(cluster).filter(|_| !cluster.is_led_by(s.me()));
     StartOptions {
-        leader_timeline: follow::primary_timeline(cluster).filter(|_| !cluster.is_led_by(s.me())),
+        leader_timeline,
+        last_position: last_position(s, cluster).filter(|_| leader_timeline.is_none()),
         keeps_restore: restore::is_kept(s, cluster),
         skips_archive: promotion::reason_to_skip_archive(s, cluster).is_some()
             || s.memory.upgrade.withholds_archive,
     }
+}
+
+/// Returns what the last primary has published. The record is outdated after a later promotion, also in another site.
+fn last_position(s: &Situation<'_>, cluster: &Cluster) -> Option<(Timeline, Lsn)> {
+    let flushed = lost_wal::published(cluster, s.server)?;
+    let is_current =
+        s.global.standby_cluster.is_none() && cluster.timeline() <= Some(flushed.timeline);
+    is_current.then_some((flushed.timeline, *flushed.members.get(&flushed.primary)?))
 }
 
 /// Handles a failed start. A leader releases the lock, and any member retries after `loop_wait`.

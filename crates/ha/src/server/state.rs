@@ -51,6 +51,8 @@ pub struct StartProgress {
 pub struct StartOptions {
     /// The timeline of the cluster's primary. The archive may have later ones that are not the cluster's.
     pub leader_timeline: Option<Timeline>,
+    /// Without a primary, how far the last one has written. A timeline that forks before that is not the cluster's either.
+    pub last_position: Option<(Timeline, Lsn)>,
     /// Recover a restore up to its target instead of making it a standby.
     pub keeps_restore: bool,
     /// Start without `restore_command`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use itertools::Itertools;
-use primacy_model::{ControlState, PostmasterIdentity, Process, Readiness, Timeline};
+use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, Command};
@@ -61,6 +61,8 @@ pub struct StartRequest {
     pub recovery: Option<RecoveryTarget>,
     /// The timeline of the cluster's primary. A standby follows no later one.
     pub leader_timeline: Option<Timeline>,
+    /// A position that the last primary has reached. A standby follows no later timeline that lacks it.
+    pub last_position: Option<(Timeline, Lsn)>,
     /// If the data is a restore, recover it up to its target instead of making it a standby.
     pub keeps_restore: bool,
     /// Maximum time to become ready before the start fails. `None` waits for `pg_ctl_timeout` and then reports `StillStarting`.
@@ -222,8 +224,7 @@ impl Server {
             return Ok(None);
         }
         self.memory(|memory| memory.restore = None);
-        self.choose_timeline(target, request.leader_timeline, deadline)
-            .await?;
+        self.choose_timeline(target, request, deadline).await?;
         Ok(Some(self.as_started(target)))
     }
 

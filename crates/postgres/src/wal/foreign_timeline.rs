@@ -10,8 +10,10 @@ use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::archive::run_command;
-use crate::wal::history::{HistoryLine, parse_history};
-use crate::{Error, OperationLimit, RecoveryTarget, Server, TransientSettings, read_lossy};
+use crate::wal::history::{HistoryLine, end_of, parse_history};
+use crate::{
+    Error, OperationLimit, RecoveryTarget, Server, StartRequest, TransientSettings, read_lossy,
+};
 
 pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
 
@@ -29,11 +31,11 @@ pub(crate) struct LaterTimeline {
 }
 
 impl Server {
-    /// Chooses the timeline of a standby that is about to start, if it must not be the latest. `leaders` is the timeline of the primary.
+    /// Chooses the timeline of a standby that is about to start, if it must not be the latest.
     pub(crate) async fn choose_timeline(
         &self,
         target: &RecoveryTarget,
-        leaders: Option<Timeline>,
+        request: &StartRequest,
         deadline: Instant,
     ) -> Result<(), Error> {
         let control = self.control_file(deadline).await?.data;
@@ -54,8 +56,14 @@ impl Server {
         );
         self.memory(|memory| memory.failing_archive = failing);
         let can_follow = |later: &&LaterTimeline| {
-            leaders.is_none_or(|leaders| later.timeline <= leaders)
-                && crate::wal::history::end_of(&later.history, own) >= Some(position)
+            let continues = |(timeline, position)| {
+                later.timeline <= timeline || end_of(&later.history, timeline) >= Some(position)
+            };
+            request
+                .leader_timeline
+                .is_none_or(|it| later.timeline <= it)
+                && request.last_position.is_none_or(continues)
+                && continues((own, position))
         };
         let chosen = later.iter().rfind(can_follow).map_or(own, |it| it.timeline);
         let latest = later.last().map_or(own, |it| it.timeline);
