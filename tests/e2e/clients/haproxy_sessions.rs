@@ -77,9 +77,10 @@ mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn all_faults_without_tls_as_root() -> Result<()> {
         use Fault::*;
+        // Each primary that returns triples the silence timeout. After two, the deposed one could stop before it has a successor.
         successors(
             on_network(StoreKind::Embedded),
-            &[Switchover, Frozen, Isolated, PowerLoss, Deposed],
+            &[Switchover, Deposed, PowerLoss, Frozen, Isolated],
         )
         .await
     }
