@@ -442,6 +442,7 @@ impl ClusterBuilder {
                 bootstrap: &self.bootstrap,
                 postgresql: &self.postgresql,
                 tags,
+                needs_sync: self.has_ext4_disks,
             });
             if let Some((database, groups)) = &self.citus {
                 let section = json!({"database": database, "group": groups[index]});

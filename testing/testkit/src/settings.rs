@@ -40,6 +40,8 @@ pub struct MemberSettings<'a> {
     /// More keys of `postgresql`.
     pub postgresql: &'a Map<String, Value>,
     pub tags: &'a Value,
+    /// Whether the disk can lose what was not synced. Otherwise, initdb saves the time for that.
+    pub needs_sync: bool,
 }
 
 pub fn agent_yaml(settings: &MemberSettings<'_>) -> String {
@@ -60,7 +62,9 @@ pub fn agent_yaml(settings: &MemberSettings<'_>) -> String {
         bootstrap,
         postgresql,
         tags,
+        needs_sync,
     } = settings;
+    let no_sync = if *needs_sync { "" } else { "  - no-sync\n" };
     let (restapi, ctl) = (lines(restapi), Value::Object((*ctl).clone()));
     let (directory, bin_dir) = (dir.display().to_string(), bin_dir.display().to_string());
     let own_lines = |section| {
@@ -96,8 +100,7 @@ bootstrap:
   - encoding: UTF8
   - locale: C.UTF-8
   - auth-host: scram-sha-256
-  - no-sync
-
+{no_sync}
 postgresql:
   listen: '{listen}:{postgres_port}'
   connect_address: {host}:{postgres_port}
