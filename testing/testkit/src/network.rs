@@ -221,14 +221,16 @@ impl Network {
         ip(&format!("-n {hub} link set slow-{link} up"))?;
         ip(&format!("-n {hub} link set hub-{link} up"))?;
         let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-        let mut process = Command::new("ip")
-            .args(["netns", "exec", &hub, "python3", "-c", DELAY])
+        // `ip netns exec` would copy all mounts, and so keep a failed disk in use across its host's reboot.
+        let mut process = Command::new("nsenter")
+            .arg(format!("--net={NAMESPACES}/{hub}"))
+            .args(["--", "python3", "-c", DELAY])
             .args([&link, &format!("slow-{link}")])
             .args([delay.as_secs_f64().to_string(), ports.join(",")])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .context("cannot run ip")?;
+            .context("cannot run nsenter")?;
         // On a busy host, Python takes so long to start that the machine would look lost.
         let mut output = process.stdout.take().context("no output")?;
         self.delays().push((machine, process));
