@@ -93,10 +93,10 @@ impl Run {
 
     /// Changes some bytes, so that only a checksum shows it.
     async fn damage(&self, file: &Path) -> Result<()> {
-        File::options()
-            .write(true)
-            .open(file)?
-            .write_all_at(&[0x55; 8], 300)?;
+        let file = File::options().read(true).write(true).open(file)?;
+        let (mut bytes, offset) = ([0; 8], 300);
+        file.read_exact_at(&mut bytes, offset)?;
+        file.write_all_at(&bytes.map(|it| it.wrapping_add(1)), offset)?;
         let outcome = self
             .hosts
             .primacy(self.standby().await?, &["backup", "verify"])
