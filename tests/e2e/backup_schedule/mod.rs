@@ -52,6 +52,11 @@ async fn damaged_files_with_pgbackrest() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn known_damage_without_the_store_with_pgbackrest() -> Result<()> {
+    run(&programs::pgbackrest()?, "DamageBackup Timer LoseAll", None).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_repository_and_stray_timeline_with_pgbackrest() -> Result<()> {
     run(&programs::pgbackrest()?, STRAY, None).await
 }

@@ -1,12 +1,13 @@
 //! The member on this host, as a command sees it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use primacy_client::members::address;
 use primacy_client::status::Status;
 use primacy_client::{Remote, Target};
-use primacy_config::{Effective, LocalConfig, Map, TimingLimits};
+use primacy_config::{Effective, GlobalConfig, LocalConfig, Map, TimingLimits};
 use primacy_model::{Cluster, ConnUrl, Member, Timeline};
 use primacy_net::Method;
 use primacy_postgres::backup::{Lineage, Repository, run};
@@ -86,6 +87,16 @@ impl LocalMember {
 
     pub(crate) fn repository(&self) -> Repository {
         Repository::new(&self.config.scope, self.config.postgresql.archive_command())
+    }
+
+    /// Returns the repository's damaged files. If the store is down or empty, the settings that the agent has saved still name them.
+    pub(crate) fn known_damage(&self, cluster: &Cluster) -> BTreeSet<String> {
+        let dynamic = match &cluster.config {
+            Some(config) => &config.value,
+            None => &cached_settings(self.data_dir()),
+        };
+        let (config, _) = GlobalConfig::from_dynamic(dynamic, TimingLimits::EMBEDDED);
+        config.backup.results.damaged
     }
 
     fn server(&self) -> Server {

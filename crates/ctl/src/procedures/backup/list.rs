@@ -27,7 +27,11 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     let is_covered = results::cover(member, number).await;
     let results =
         (cluster.as_ref().filter(|_| is_covered)).map(|it| global_config(it).backup.results);
-    let damaged = results.clone().unwrap_or_default().damaged;
+    let cluster = cluster.unwrap_or_default();
+    let damaged = match is_covered {
+        true => member.known_damage(&cluster),
+        false => BTreeSet::new(),
+    };
     let catalog = catalog.examine(&repository, &damaged).await?;
     context
         .console
@@ -35,7 +39,6 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     if format != Format::Pretty {
         return Ok(());
     }
-    let cluster = cluster.unwrap_or_default();
     let system = cluster.initialize.system_identifier();
     let (mut lines, mut usual) = (Vec::new(), Vec::new());
     for first in catalog.backups.iter().unique_by(|it| &it.archive) {

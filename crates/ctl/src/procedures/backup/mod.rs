@@ -136,10 +136,7 @@ async fn run_on_primary(context: &mut Context, member: &mut LocalMember) -> Resu
 }
 
 async fn examined_catalog(member: &LocalMember, cluster: &Cluster) -> Result<Catalog, Failure> {
-    let (repository, damaged) = (
-        member.repository(),
-        global_config(cluster).backup.results.damaged,
-    );
+    let (repository, damaged) = (member.repository(), member.known_damage(cluster));
     Ok(repository
         .existing_catalog()
         .await?

@@ -45,10 +45,7 @@ pub(super) async fn run(
         )
     };
 
-    let (repository, damaged) = (
-        member.repository(),
-        global_config(&cluster).backup.results.damaged,
-    );
+    let (repository, damaged) = (member.repository(), member.known_damage(&cluster));
     let own = (cluster
         .initialize
         .system_identifier()

@@ -179,7 +179,7 @@ impl Wanted {
         let is_present = self.target == Target::Now
             || self.target == Target::Latest && self.timeline.is_none() && self.backup.is_none();
         let system = (cluster.initialize.system_identifier()).map(ToString::to_string);
-        let damaged = global_config(cluster).backup.results.damaged;
+        let damaged = member.known_damage(cluster);
         if global_config(cluster).standby_cluster.is_some() {
             progress.step("This is a standby cluster, so the archive may lack the last commits of the primary site.");
         } else if let Some(leader) = cluster.leader_member().filter(|_| repository.is_archive) {
