@@ -53,7 +53,12 @@ async fn damaged_files_with_pgbackrest() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn known_damage_without_the_store_with_pgbackrest() -> Result<()> {
-    run(&programs::pgbackrest()?, "DamageBackup Timer LoseAll", None).await
+    run(
+        &programs::pgbackrest()?,
+        "DamageBackup Timer LoseAll Return",
+        None,
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
