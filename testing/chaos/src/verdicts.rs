@@ -168,7 +168,10 @@ impl Observations {
                     }
                     _ => verdicts.working += 1,
                 },
-                Some(false) if commits.all(|(_, times)| is_steady(&times, &period)) => {
+                Some(false)
+                    if commits.all(|(_, times)| is_steady(&times, &period))
+                        && !has_promotion(direct, &period) =>
+                {
                     refute(sample, "all clients committed")
                 }
                 Some(false) => verdicts.stopped += 1,
@@ -235,6 +238,13 @@ fn times(ledger: &Ledger, period: &RangeInclusive<Instant>) -> Vec<Instant> {
 fn is_steady(times: &[Instant], period: &RangeInclusive<Instant>) -> bool {
     let all = [&[*period.start()], times, &[*period.end()]].concat();
     all.windows(2).all(|pair| pair[1] - pair[0] <= MAX_GAP)
+}
+
+/// A failover stops all writes, but may take less than [`MAX_GAP`].
+fn has_promotion(ledger: &Ledger, period: &RangeInclusive<Instant>) -> bool {
+    let commits = (ledger.acknowledged.iter()).filter(|it| period.contains(&it.at));
+    let timelines = commits.map(|it| it.timeline);
+    timelines.clone().min() != timelines.max()
 }
 
 impl Verdicts {
