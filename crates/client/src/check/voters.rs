@@ -87,7 +87,7 @@ impl Facts<'_> {
     pub(super) fn absent_hosts(&self) -> Option<String> {
         let seats = self.seats()?;
         let absent = seats
-            .0
+            .all
             .iter()
             .filter(|it| it.state.is_none() && !it.responds);
         Some(absent.map(|it| it.host.label()).join(", ")).filter(|it| !it.is_empty())

@@ -33,13 +33,13 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         None => primacy_dcs::Seats::default(),
     };
     let by_address = seats
-        .0
+        .all
         .iter()
         .find(|it| it.host.address == name && !it.responds);
     // After a move, the member's name also belongs to its new address.
     let has_moved = |label: &str| {
         seats
-            .0
+            .all
             .iter()
             .any(|it| it.responds && it.host.label() == label)
     };
@@ -47,16 +47,16 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .map(|it| it.host.label())
         .filter(|it| !has_moved(it));
     let name = label.map_or(name, str::to_owned);
-    for seat in &mut seats.0 {
+    for seat in &mut seats.all {
         seat.leaves = slot_name(seat.host.label()) == slot_name(&name) || seat.host.address == name;
     }
     let cluster = without_member(context, &remote, &target, cluster, &name).await?;
-    if seats.0.iter().any(|it| it.leaves && it.responds) {
+    if seats.all.iter().any(|it| it.leaves && it.responds) {
         refuse!("{name} still runs. Stop its agent or witness first");
     }
     let slot = slot_name(&name);
     let has_slot = cluster.absent_members().any(|it| it == slot);
-    let has_seat = seats.0.iter().any(|it| it.leaves);
+    let has_seat = seats.all.iter().any(|it| it.leaves);
     if !has_slot && !has_seat {
         // After a recovery with an empty store, the slots of lost members are unknown.
         let problems = cluster.members.iter().flat_map(|it| &it.data.problems);
@@ -86,9 +86,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     if let Some(port) = voters::store_port(context).filter(|_| has_seat) {
         // The leader and the voters may have changed meanwhile.
         let mut now = voters::survey(context, &remote.read(&target).await?, port, None).await?;
-        for seat in &mut now.0 {
+        for seat in &mut now.all {
             seat.leaves =
-                (seats.0.iter()).any(|it| it.leaves && it.host.address == seat.host.address);
+                (seats.all.iter()).any(|it| it.leaves && it.host.address == seat.host.address);
         }
         voters::settle(context, &now).await?;
         if let [only] = now.choose()[..] {

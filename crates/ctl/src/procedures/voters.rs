@@ -68,7 +68,7 @@ pub(super) async fn settle(context: &Context, seats: &Seats) -> Result<(), Failu
             VoteChange::Remove(it) => format!("{it} no longer has a vote."),
         });
     }
-    for seat in seats.0.iter().filter(|it| it.leaves) {
+    for seat in seats.all.iter().filter(|it| it.leaves) {
         Host::forget(&*client.store(), &seat.host.address, store_deadline()).await?;
     }
     for seat in seats.choose().iter().filter(|it| !it.responds) {

@@ -47,7 +47,22 @@ pub enum VoteChange {
 
 /// All hosts of a store at one time.
 #[derive(Clone, Debug, Default)]
-pub struct Seats(pub Vec<Seat>);
+pub struct Seats {
+    pub all: Vec<Seat>,
+}
+
+/// The reasons against giving a host the next vote, the weightiest first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Objections {
+    votes_of_site: usize,
+    has_no_vote: bool,
+    is_silent: bool,
+    is_catching_up: bool,
+    was_removed: bool,
+    /// Removing the leader of the store would cause an election.
+    follows_in_store: bool,
+    lacks_leader_lock: bool,
+}
 
 impl Seats {
     /// The caller decides which hosts without a vote respond.
@@ -82,25 +97,25 @@ impl Seats {
                 host,
             }
         };
-        Seats(
-            hosts
+        Seats {
+            all: hosts
                 .iter()
                 .cloned()
                 .chain(unregistered)
                 .map(seat)
                 .collect(),
-        )
+        }
     }
 
     /// Returns the present members of the store.
     pub fn voters(&self) -> impl Iterator<Item = &Seat> {
-        self.0.iter().filter(|it| it.state.is_some())
+        self.all.iter().filter(|it| it.state.is_some())
     }
 
     /// Returns the hosts that should vote. A majority of them responds. Among equal hosts, the first is chosen.
     pub fn choose(&self) -> Vec<&Seat> {
         let is_eligible = |it: &&Seat| !it.leaves && (it.responds || it.state.is_some());
-        let eligible = || self.0.iter().filter(is_eligible);
+        let eligible = || self.all.iter().filter(is_eligible);
         let responding = || eligible().filter(|it| it.responds);
         let limit = (self.voters().count().max(VOTES))
             .min(eligible().count())
@@ -129,15 +144,15 @@ impl Seats {
                     (None, None) => usize::MAX,
                     (site, _) => chosen.iter().filter(|it| it.host.site == *site).count(),
                 };
-                (
+                Objections {
                     votes_of_site,
-                    seat.state.is_none(),
-                    !seat.responds,
-                    seat.is_catching_up(),
-                    seat.host.was_removed,
-                    seat.state != Some(StoreMemberState::Leader),
-                    !seat.leads,
-                )
+                    has_no_vote: seat.state.is_none(),
+                    is_silent: !seat.responds,
+                    is_catching_up: seat.is_catching_up(),
+                    was_removed: seat.host.was_removed,
+                    follows_in_store: seat.state != Some(StoreMemberState::Leader),
+                    lacks_leader_lock: !seat.leads,
+                }
             });
             chosen.extend(next);
         }
@@ -173,7 +188,10 @@ impl Seats {
         let chosen = self.choose();
         // The third voter was lost before it got its vote.
         let was_interrupted = self.voters().count() == 2
-            && self.0.iter().any(|it| !it.responds && !it.host.was_removed);
+            && self
+                .all
+                .iter()
+                .any(|it| !it.responds && !it.host.was_removed);
         let is_allowed = self
             .voters()
             .all(|it| it.responds && it.host.name.is_some())
@@ -193,7 +211,7 @@ impl Seats {
     /// There are none if no other member needs the store: after a stop of all hosts, any majority should be able to start it again.
     /// There are none either if a voter has not registered, because it would not get its vote back.
     pub fn handover(mut self, address: &str) -> Vec<VoteChange> {
-        for seat in &mut self.0 {
+        for seat in &mut self.all {
             // Automation may stop several hosts at once. Each stops its PostgreSQL first.
             let stops_too = seat.responds && !seat.serves && !seat.host.is_witness;
             seat.leaves = seat.host.address == address || stops_too;
@@ -203,7 +221,7 @@ impl Seats {
             .filter(|it| it.responds && !it.leaves && !it.is_catching_up());
         let ends_quorum = 2 * remaining.count() <= self.voters().count();
         let is_useful = self
-            .0
+            .all
             .iter()
             .any(|it| it.serves && it.responds && !it.leaves)
             && self.voters().all(|it| it.host.name.is_some());

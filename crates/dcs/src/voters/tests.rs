@@ -23,7 +23,9 @@ fn seats(text: &str) -> Seats {
         serves: !word.contains(['W', 'S']),
         leaves: word.contains('X'),
     };
-    Seats(text.split(' ').enumerate().map(seat).collect())
+    Seats {
+        all: text.split(' ').enumerate().map(seat).collect(),
+    }
 }
 
 fn text(changes: &[VoteChange]) -> String {
@@ -107,7 +109,7 @@ fn every_step_keeps_the_quorum_and_the_result_is_stable() {
                 }
                 VoteChange::Remove(it) => (it, None),
             };
-            seats.0[address.parse::<usize>().unwrap()].state = state;
+            seats.all[address.parse::<usize>().unwrap()].state = state;
             assert!(has_quorum(&seats), "{words:?}");
         }
         assert_eq!(seats.voters().count() % 2, 1, "{words:?}");

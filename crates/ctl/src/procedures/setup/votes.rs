@@ -49,7 +49,7 @@ pub(super) async fn settle(
     )
     .await?;
     let mut seats = voters::survey(context, cluster, port, Some(own.clone())).await?;
-    for seat in &mut seats.0 {
+    for seat in &mut seats.all {
         let host = &seat.host;
         if host.address == own.address {
             // The store waits for a witness that is still starting.
