@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use primacy_client::global_config;
 use primacy_config::local::RaftSection;
-use primacy_dcs::{ClusterStore, Host, Seats, VoteChange};
+use primacy_dcs::{ClusterStore, Host, Roster, Seats, StoreMemberState, VoteChange};
 use primacy_raft::{Observer, RaftClient, RaftConfig, RaftNode};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -28,9 +28,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time by which a handover delays the exit. systemd allows a minute for the whole stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time between the stop of PostgreSQL and the decision on a handover. Of two hosts that stop at about the same time, each then sees the
-/// other one stopping, or the later one finds the earlier one gone.
-const OTHER_STOPS_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Votes {
     keeper: Arc<Keeper>,
@@ -72,7 +69,7 @@ impl Votes {
         })
     }
 
-    /// Gives this host's vote away if the store would have no quorum without it. The node must still run.
+    /// Moves this host's vote to a host without one, if the quorum needs it. The node must still run.
     pub(crate) async fn hand_over(self) {
         self.task.abort();
         let result = timeout(HANDOVER_TIMEOUT, self.keeper.hand_over()).await;
@@ -118,8 +115,12 @@ impl Keeper {
     /// Hosts without a vote must know each other, to find the store that one of them creates after the loss of all voters.
     /// A host that starts later calls this one.
     async fn meet_hosts(&self) -> Result<()> {
-        let hosts = Host::all(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
-        for host in hosts.iter().filter(|it| it.address != self.own.address) {
+        let roster = Roster::read(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
+        for host in roster
+            .hosts
+            .iter()
+            .filter(|it| it.address != self.own.address)
+        {
             self.node.add_contact(&host.address);
         }
         Ok(())
@@ -133,18 +134,15 @@ impl Keeper {
         let (mut previous, mut confirmations) = (Vec::new(), 0);
         while self.node.leads() {
             // The problem monitor reports a store that does not respond.
-            let changes = self
-                .seats(&client)
-                .await
-                .unwrap_or_default()
-                .unattended_changes();
+            let seats = self.seats(&client).await.unwrap_or_default();
+            let changes = seats.unattended_changes();
             confirmations = if changes == previous && !changes.is_empty() {
                 confirmations + 1
             } else {
                 0
             };
             if confirmations == CONFIRMATIONS {
-                return apply(&client, &changes).await;
+                return apply(&client, &seats, &changes).await;
             }
             previous = changes;
             sleep(INTERVAL).await;
@@ -156,17 +154,19 @@ impl Keeper {
     async fn hand_over(&self) -> Result<()> {
         let client = self.client().await?;
         let store = client.overview(within(REQUEST_TIMEOUT)).await.majority;
-        if store.loss().is_some() || store.voters().all(|it| it.address != self.own.address) {
+        let has_spare_voter = store.responding() > store.needed();
+        // A host that still copies the data counts, because the stop may have interrupted the move of this vote.
+        let silent = store
+            .members
+            .iter()
+            .filter(|it| it.state == StoreMemberState::Silent);
+        let has_quorum = store.members.len() - silent.count() >= store.needed();
+        if has_spare_voter || !has_quorum || store.voters().all(|it| it.address != self.own.address)
+        {
             return Ok(());
         }
-        if !store.is_minimal() {
-            sleep(OTHER_STOPS_DELAY).await;
-        }
-        apply(
-            &client,
-            &self.seats(&client).await?.handover(&self.own.address),
-        )
-        .await
+        let seats = self.seats(&client).await?;
+        apply(&client, &seats, &seats.handover(&self.own.address)).await
     }
 
     /// Returns no seats in a pause.
@@ -175,8 +175,8 @@ impl Keeper {
         if global_config(&cluster).pause {
             return Ok(Seats::default());
         }
-        let hosts = Host::all(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
-        Ok(client.seats(&hosts, &cluster).await)
+        let roster = Roster::read(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
+        Ok(client.seats(&roster, &cluster).await)
     }
 
     /// Reads the certificates, from a disk that may hang.
@@ -186,10 +186,10 @@ impl Keeper {
     }
 }
 
-async fn apply(client: &RaftClient, changes: &[VoteChange]) -> Result<()> {
+async fn apply(client: &RaftClient, seats: &Seats, changes: &[VoteChange]) -> Result<()> {
     for change in changes {
         client
-            .change_vote(change, within(CHANGE_TIMEOUT))
+            .change_vote(seats, change, within(CHANGE_TIMEOUT))
             .await
             .map_err(anyhow::Error::msg)?;
         match change {

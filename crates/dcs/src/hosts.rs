@@ -8,6 +8,10 @@ use tokio::time::Instant;
 
 use crate::{Change, Condition, Store, StoreError, Write};
 
+/// The common prefix of these keys.
+const ROOT: &str = "/.primacy/";
+/// The wanted number of voters. Releases before 0.6.0 ignore it.
+const WANTED_VOTERS: &str = "/.primacy/voters";
 /// Followed by an address. Each host writes its own key.
 const PREFIX: &str = "/.primacy/hosts/";
 /// Follows the key of a host whose vote an operator has removed.
@@ -23,17 +27,24 @@ pub struct Host {
     pub name: Option<String>,
     pub site: Option<String>,
     pub is_witness: bool,
-    /// An operator has removed its vote. No agent gives it back unasked, except to keep the quorum.
+    /// An operator has removed its vote. It gets one back unasked only from a stopping host, to keep the quorum.
     pub was_removed: bool,
 }
 
-impl Host {
-    /// Returns the registered hosts. A cluster with hand-written files has none.
-    pub async fn all(store: &dyn Store, deadline: Instant) -> Result<Vec<Host>, StoreError> {
+/// The registered hosts, and how many of them should vote. It is empty in a cluster with hand-written files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    pub hosts: Vec<Host>,
+    /// `None` until the voters change for the first time.
+    pub wanted_voters: Option<usize>,
+}
+
+impl Roster {
+    pub async fn read(store: &dyn Store, deadline: Instant) -> Result<Roster, StoreError> {
         if store.kind() != "raft" {
-            return Ok(Vec::new());
+            return Ok(Roster::default());
         }
-        let entries = store.read(PREFIX, deadline).await?.entries;
+        let entries = store.read(ROOT, deadline).await?.entries;
         let hosts = entries.iter().filter_map(|entry| {
             let value: Value = serde_json::from_slice(&entry.value).ok()?;
             Some(Host {
@@ -45,9 +56,24 @@ impl Host {
                     .any(|it| it.key.strip_suffix(REMOVED) == Some(&entry.key)),
             })
         });
-        Ok(hosts.collect())
+        let wanted = entries.iter().find(|it| it.key == WANTED_VOTERS);
+        Ok(Roster {
+            hosts: hosts.collect(),
+            wanted_voters: wanted.and_then(|it| serde_json::from_slice(&it.value).ok()),
+        })
     }
 
+    pub async fn set_wanted_voters(
+        store: &dyn Store,
+        number: usize,
+        deadline: Instant,
+    ) -> Result<(), StoreError> {
+        let change = Change::put(number.to_string(), None);
+        write(store, WANTED_VOTERS.into(), change, deadline).await
+    }
+}
+
+impl Host {
     /// Writes this host's key, unless it is up to date.
     pub async fn register(&self, store: &dyn Store, deadline: Instant) -> Result<(), StoreError> {
         let key = format!("{PREFIX}{}", self.address);
@@ -93,7 +119,7 @@ impl Host {
         if store.read(&key, deadline).await?.entries.is_empty() {
             return Ok(None);
         }
-        let mut hosts = Host::all(store, deadline).await?.into_iter();
+        let mut hosts = Roster::read(store, deadline).await?.hosts.into_iter();
         Ok(hosts.find(|it| it.address != address && it.label() == name))
     }
 

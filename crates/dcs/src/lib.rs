@@ -33,7 +33,7 @@ pub use consul::{Consul, Service, Services};
 pub use etcd::{Discovery, EtcdConfig, EtcdError};
 pub use etcd2::Etcd2;
 pub use etcd3::Etcd3;
-pub use hosts::Host;
+pub use hosts::{Host, Roster};
 pub use kubernetes::{Access, Kubernetes, KubernetesError};
 pub use majority::Majority;
 pub use memory::{Fault, MemoryStore};

@@ -100,7 +100,7 @@ pub(crate) struct MemberFacts {
 #[derive(Default)]
 pub(crate) struct StoreFacts {
     pub majority: Option<Majority>,
-    pub(crate) hosts: Vec<primacy_dcs::Host>,
+    pub(crate) roster: primacy_dcs::Roster,
     pub(crate) read_time: Duration,
     /// Roles or states changed while the members were asked, so their responses may not fit the cluster.
     pub has_changed: bool,

@@ -683,7 +683,7 @@ fn with_votes(cluster: &Cluster, states: [Option<StoreMemberState>; 3]) -> Facts
             state,
             site: None,
         }));
-        facts.store.hosts.push(primacy_dcs::Host {
+        facts.store.roster.hosts.push(primacy_dcs::Host {
             address,
             name: Some(name),
             ..Default::default()

@@ -78,9 +78,9 @@ impl Facts<'_> {
 
     /// Returns the hosts of a cluster of `init`. Whether a witness without a vote runs is unknown, so it counts as silent.
     fn seats(&self) -> Option<Seats> {
-        let (store, hosts) = (self.store.majority.as_ref()?, &self.store.hosts);
+        let (store, roster) = (self.store.majority.as_ref()?, &self.store.roster);
         let responds = |host: &Host| self.views().any(|it| it.address == host.address);
-        (!hosts.is_empty()).then(|| Seats::new(hosts, store, self.cluster, responds))
+        (!roster.hosts.is_empty()).then(|| Seats::new(roster, store, self.cluster, responds))
     }
 
     /// Returns the names of the hosts that neither have a vote nor are known to run.
@@ -111,10 +111,13 @@ impl Facts<'_> {
             return;
         }
         // A member of an earlier release is missing among the candidates.
-        if self
-            .views()
-            .any(|view| self.store.hosts.iter().all(|it| it.address != view.address))
-        {
+        if self.views().any(|view| {
+            self.store
+                .roster
+                .hosts
+                .iter()
+                .all(|it| it.address != view.address)
+        }) {
             return;
         }
         let command = |change: &VoteChange| match change {
@@ -136,7 +139,7 @@ impl Facts<'_> {
         } else {
             ProblemKind::StoreVoters
         };
-        let run = match self.global.pause || seats.unattended_changes().is_empty() {
+        let run = match self.global.pause || seats.unattended_changes() != seats.changes() {
             true => "Run",
             false => "The agents move them by themselves. If that takes more than a minute, run",
         };

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::{LocalConfig, TimingLimits};
-use primacy_dcs::{Host, Majority, Store};
+use primacy_dcs::{Majority, Roster, Store};
 use primacy_ha::{Moment, PeerReport, Replay, ReplayMeter};
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
@@ -138,8 +138,8 @@ pub async fn collect<'a>(
         .members
         .iter()
         .map(|member| async { (member.name.clone(), ask(remote, member, depth).await) });
-    let hosts = Host::all(&*remote.store, Instant::now() + RESPONSE_TIMEOUT);
-    let (members, majority, hosts) = tokio::join!(join_all(members), remote.majority(), hosts);
+    let roster = Roster::read(&*remote.store, Instant::now() + RESPONSE_TIMEOUT);
+    let (members, majority, roster) = tokio::join!(join_all(members), remote.majority(), roster);
     let mut members = members.into_iter().collect();
     fetch_archived(remote, cluster, &mut members).await;
     if began.elapsed() > STATUS_MAX_AGE {
@@ -154,7 +154,7 @@ pub async fn collect<'a>(
         members,
         store: StoreFacts {
             majority,
-            hosts: hosts.unwrap_or_default(),
+            roster: roster.unwrap_or_default(),
             read_time,
             has_changed: later.as_ref().is_ok_and(|it| roles(it) != roles(cluster)),
             is_outdated: !later.is_ok_and(|it| it.leader_name() == cluster.leader_name()),

@@ -6,7 +6,9 @@ use std::path::Path;
 use itertools::Itertools;
 use primacy_client::{Remote, store_deadline};
 use primacy_config::{DcsSection, HostPort};
-use primacy_dcs::{ClusterStore, Host, Majority, Namespace, Outcome, StoreError, StoreMemberState};
+use primacy_dcs::{
+    ClusterStore, Host, Majority, Namespace, Outcome, Roster, StoreError, StoreMemberState,
+};
 use primacy_raft::{Backup, MemberChange, Overview, Remains};
 use tokio::time::Instant;
 
@@ -221,6 +223,10 @@ async fn change_members(
         .map_err(Failure::refused)?;
     if is_generated(context)? {
         let is_removal = matches!(change, MemberChange::Remove(_));
+        let others = members.iter().filter(|it| it.address != address).count();
+        let wanted = others + usize::from(!is_removal);
+        // If the command ends before these records, the agents undo its change.
+        Roster::set_wanted_voters(&*client.store(), wanted, store_deadline()).await?;
         Host::set_removed(&*client.store(), &address, is_removal, store_deadline()).await?;
     }
     status(context).await

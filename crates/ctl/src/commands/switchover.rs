@@ -8,7 +8,7 @@ use primacy_client::operations::switchover::{Plan, confirmation, hang_advice, re
 use primacy_client::operations::{Outcome, Status, failover, synchronous};
 use primacy_client::{Remote, Target, global_config, store_deadline};
 use primacy_config::SynchronousMode;
-use primacy_dcs::{Expected, Host, Majority};
+use primacy_dcs::{Expected, Majority, Roster};
 use primacy_model::{Cluster, FailoverRequest, Member, MemberData, MemberName};
 
 use super::{sessions, strict};
@@ -292,10 +292,14 @@ async fn fragile_quorum(
 ) -> Option<String> {
     let store = Some(&*remote.store).filter(|it| it.kind() == "raft")?;
     let deadline = tokio::time::Instant::now() + VOTERS_TIMEOUT;
-    let (majority, hosts) = tokio::join!(Majority::of(store, deadline), Host::all(store, deadline));
+    let (majority, roster) =
+        tokio::join!(Majority::of(store, deadline), Roster::read(store, deadline));
     let majority = majority?;
     let mut text = quorum_warning(&indispensable_hosts(cluster, &majority))?;
-    let may_vote = hosts.iter().flatten().filter(|it| !it.was_removed);
+    let may_vote = roster
+        .iter()
+        .flat_map(|it| &it.hosts)
+        .filter(|it| !it.was_removed);
     if majority.members.len() == 1 && may_vote.count() > 1 && !global_config(cluster).pause {
         let next = candidate.map_or("the new leader", |it| it.name.as_str());
         text += &format!(

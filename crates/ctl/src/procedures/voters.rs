@@ -3,7 +3,7 @@
 use itertools::Itertools;
 use primacy_client::store_deadline;
 use primacy_config::DcsSection;
-use primacy_dcs::{Host, Seats, VoteChange};
+use primacy_dcs::{Host, Roster, Seats, VoteChange};
 use primacy_model::{Cluster, Member};
 use tokio::time::Instant;
 
@@ -45,12 +45,14 @@ pub(super) async fn survey(
             ..Host::default()
         })
     };
-    let hosts = new
+    let mut roster = Roster::read(&*client.store(), store_deadline()).await?;
+    roster.hosts = new
         .into_iter()
-        .chain(Host::all(&*client.store(), store_deadline()).await?)
+        .chain(roster.hosts)
         .chain(cluster.members.iter().filter_map(host))
-        .unique_by(|it| it.address.clone());
-    Ok(client.seats(&hosts.collect_vec(), cluster).await)
+        .unique_by(|it| it.address.clone())
+        .collect();
+    Ok(client.seats(&roster, cluster).await)
 }
 
 /// Gives the chosen hosts their votes, and forgets the hosts that leave.
@@ -58,7 +60,7 @@ pub(super) async fn settle(context: &Context, seats: &Seats) -> Result<(), Failu
     let (client, progress) = (embedded(context)?, Progress::of(context));
     for change in seats.changes() {
         client
-            .change_vote(&change, Instant::now() + CHANGE_TIMEOUT)
+            .change_vote(seats, &change, Instant::now() + CHANGE_TIMEOUT)
             .await
             .map_err(Failure::refused)?;
         progress.step(match change {

@@ -4,13 +4,17 @@
 //! - They spread over the sites, so that the store survives the loss of one.
 //! - A sole vote is on the leader's host, so that the loss of a standby stops nothing.
 //! - No vote moves for another reason. A silent voter keeps its vote, because it may only be rebooting.
+//! - A stop never reduces their number. The last host would be needed for the next start, and a snapshot of it would be a majority.
+//!
+//! A move adds one voter, and then removes another. [`Seats::goal`] is recorded before that, so the even number that an interruption leaves
+//! differs from the recorded one. An even number that an operator has chosen equals it.
 
 #[cfg(test)]
 mod tests;
 
 use primacy_model::{Cluster, State};
 
-use crate::{Host, Majority, StoreMemberState};
+use crate::{Host, Majority, Roster, StoreMemberState};
 
 /// The number of voters, unless an operator has added more, or there are fewer hosts.
 const VOTES: usize = 3;
@@ -49,6 +53,8 @@ pub enum VoteChange {
 #[derive(Clone, Debug, Default)]
 pub struct Seats {
     pub all: Vec<Seat>,
+    /// [`Roster::wanted_voters`].
+    pub recorded: Option<usize>,
 }
 
 /// The reasons against giving a host the next vote, the weightiest first.
@@ -67,11 +73,12 @@ struct Objections {
 impl Seats {
     /// The caller decides which hosts without a vote respond.
     pub fn new(
-        hosts: &[Host],
+        roster: &Roster,
         store: &Majority,
         cluster: &Cluster,
         responds: impl Fn(&Host) -> bool,
     ) -> Self {
+        let hosts = &roster.hosts;
         let unregistered = (store.members.iter())
             .filter(|it| hosts.iter().all(|host| host.address != it.address))
             .map(|it| Host {
@@ -98,6 +105,7 @@ impl Seats {
             }
         };
         Seats {
+            recorded: roster.wanted_voters,
             all: hosts
                 .iter()
                 .cloned()
@@ -112,12 +120,23 @@ impl Seats {
         self.all.iter().filter(|it| it.state.is_some())
     }
 
+    /// A store without a record keeps its number.
+    fn wanted(&self) -> usize {
+        self.recorded.unwrap_or_else(|| self.voters().count())
+    }
+
+    /// Returns the number of voters that the store gets if it has enough hosts. It is odd.
+    pub fn goal(&self) -> usize {
+        (self.wanted().max(VOTES) - 1) / 2 * 2 + 1
+    }
+
     /// Returns the hosts that should vote. A majority of them responds. Among equal hosts, the first is chosen.
     pub fn choose(&self) -> Vec<&Seat> {
         let is_eligible = |it: &&Seat| !it.leaves && (it.responds || it.state.is_some());
         let eligible = || self.all.iter().filter(is_eligible);
         let responding = || eligible().filter(|it| it.responds);
-        let limit = (self.voters().count().max(VOTES))
+        let limit = self
+            .goal()
             .min(eligible().count())
             .min(2 * responding().count());
         if limit < VOTES {
@@ -183,50 +202,51 @@ impl Seats {
             .collect()
     }
 
-    /// Returns the changes that need no operator. They undo no `store members` command, and wait while a voter is silent.
-    pub fn unattended_changes(&self) -> Vec<VoteChange> {
-        let chosen = self.choose();
-        // The third voter was lost before it got its vote.
-        let was_interrupted = self.voters().count() == 2
-            && self
-                .all
-                .iter()
-                .any(|it| !it.responds && !it.host.was_removed);
-        let is_allowed = self
-            .voters()
-            .all(|it| it.responds && it.host.name.is_some())
-            && (chosen.len() >= self.voters().count() || was_interrupted)
-            && chosen
-                .iter()
-                .all(|it| it.state.is_some() || !it.host.was_removed);
-        if is_allowed {
-            self.changes()
-        } else {
-            Vec::new()
-        }
+    /// Returns the hosts among which the agents may choose, or `None` if they must keep an even number that an operator has chosen.
+    fn left_to_agents(&self) -> Option<Seats> {
+        let mut seats = self.clone();
+        seats
+            .all
+            .retain(|it| it.state.is_some() || !it.host.was_removed);
+        let present = self.voters().count();
+        (present != self.wanted() || seats.choose().len() >= present).then_some(seats)
     }
 
-    /// Returns the changes that let the store work without the host at `address`.
-    ///
-    /// There are none if no other member needs the store: after a stop of all hosts, any majority should be able to start it again.
-    /// There are none either if a voter has not registered, because it would not get its vote back.
-    pub fn handover(mut self, address: &str) -> Vec<VoteChange> {
-        for seat in &mut self.all {
-            // Automation may stop several hosts at once. Each stops its PostgreSQL first.
-            let stops_too = seat.responds && !seat.serves && !seat.host.is_witness;
-            seat.leaves = seat.host.address == address || stops_too;
-        }
-        let remaining = self
+    /// Returns the changes that need no operator. They undo no `store members` command, and wait while a voter is silent.
+    pub fn unattended_changes(&self) -> Vec<VoteChange> {
+        let is_complete = self
             .voters()
-            .filter(|it| it.responds && !it.leaves && !it.is_catching_up());
-        let ends_quorum = 2 * remaining.count() <= self.voters().count();
-        let is_useful = self
-            .all
-            .iter()
-            .any(|it| it.serves && it.responds && !it.leaves)
-            && self.voters().all(|it| it.host.name.is_some());
-        if ends_quorum && is_useful {
-            self.changes()
+            .all(|it| it.responds && it.host.name.is_some());
+        let seats = self.left_to_agents().filter(|_| is_complete);
+        seats.map_or_else(Vec::new, |it| it.changes())
+    }
+
+    /// Returns the changes that move the vote of the stopping host at `address` to another host, or that complete such a move.
+    ///
+    /// There are none if the quorum remains, or if no other member needs the store. There are none either if a voter has not registered,
+    /// because it would not get its vote back.
+    pub fn handover(&self, address: &str) -> Vec<VoteChange> {
+        let mut after = self.clone();
+        for seat in &mut after.all {
+            // Automation may stop several hosts at once. Each stops its PostgreSQL first.
+            let is_no_heir = seat.state.is_none() && !seat.serves && !seat.host.is_witness;
+            seat.leaves = seat.host.address == address || is_no_heir;
+        }
+        let stays = |seat: &&Seat| seat.responds && !seat.leaves;
+        let present = self.voters().count();
+        let working = after
+            .voters()
+            .filter(stays)
+            .filter(|it| !it.is_catching_up());
+        let ends_quorum = 2 * working.count() <= present;
+        let is_needed = after.all.iter().filter(stays).any(|it| it.serves);
+        let are_registered = self.voters().all(|it| it.host.name.is_some());
+        let settled = self
+            .left_to_agents()
+            .map_or(present, |it| it.choose().len());
+        let keeps_number = after.choose().len() >= present.min(settled);
+        if ends_quorum && is_needed && are_registered && keeps_number {
+            after.changes()
         } else {
             Vec::new()
         }
