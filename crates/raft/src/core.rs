@@ -30,6 +30,7 @@ use crate::recovery;
 use crate::replica::{Notice, Replica};
 use crate::reports::ProblemLog;
 use crate::routes::{RETRY_DELAY, Routes};
+use crate::sole_voter;
 use crate::types::{LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
@@ -148,6 +149,12 @@ impl Core {
     }
 
     async fn take_part(&self, raft: &Raft, request: Request) -> Reply {
+        if !self.recovering.load(Ordering::Relaxed)
+            && let Some((membership, vote)) = self.membership().zip(request.vote())
+            && sole_voter::is_other_history(&self.addr, &membership, vote)
+        {
+            return unavailable("this member has the only vote, according to its file");
+        }
         match request {
             Request::Append { group, rpc } => match self.follow(group).await {
                 Some(reason) => unavailable(reason),

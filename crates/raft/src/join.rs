@@ -42,7 +42,7 @@
 //! - If one of two restarted members has an old file, both wait for the third, which may have the only copy of the lost data.
 //! - If several files are old, for example because all hosts were reset to snapshots, the group continues with the newest log. Its owner
 //!   need not catch up, and the others may vote for it.
-//! - The only member of a group uses its file unchecked.
+//! - A sole voter needs no other member, and so has rules of its own: see [`crate::sole_voter`].
 //! - The others may miss the changes of the last two seconds before they lost contact. If no reachable member knows these changes, a file
 //!   that lacks only them counts as current.
 //! - A restarted leader gives up its term and must win a new election, so that no log position gets two different entries. This is not
@@ -56,6 +56,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use itertools::Itertools;
+use primacy_dcs::boottime;
 use tokio::time::sleep;
 
 use crate::RaftError;
@@ -66,6 +67,7 @@ use crate::given_up;
 use crate::level;
 use crate::log::blocking;
 use crate::members;
+use crate::sole_voter;
 use crate::types::{LogId, Raft, Vote};
 
 /// Time between rounds of probes while the member waits to join.
@@ -263,6 +265,11 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             return Err(RaftError::Obsolete { reason: GIVEN_UP });
         }
         let own = core.standing().map_err(disk_error)?;
+        if sole_voter::is_outdated(&core.addr, &own, &others) {
+            return Err(RaftError::Obsolete {
+                reason: sole_voter::OUTDATED,
+            });
+        }
         let finds_store = others
             .iter()
             .flat_map(|it| &it.1)
@@ -278,7 +285,8 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             changes.max().copied().unwrap_or_default()
         };
         let decision = match finds_store || core.may_create && own.given_up.is_empty() {
-            true => decide(&core.addr, &own, &others),
+            true => sole_voter::reason_to_wait(&core.addr, &own, &others, boottime())
+                .map_or_else(|| decide(&core.addr, &own, &others), JoinDecision::Wait),
             false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
             false => JoinDecision::Wait(no_store_reason(core)),
         };
@@ -429,11 +437,14 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         level::raise(core, &answers).await;
         core.compare_configuration();
         // Read the local count after the responses arrive. Only then is a higher remote count proof of an old file.
-        let Ok(own) = disk.standing() else {
+        let Ok(own) = core.standing() else {
             continue;
         };
         if core.has_given_up_data() {
             return GIVEN_UP.into();
+        }
+        if sole_voter::is_outdated(&core.addr, &own, &answers) {
+            return sole_voter::OUTDATED.into();
         }
         let is_of_this_group =
             |answer: &PersistentState| own.group.is_some() && answer.group == own.group;

@@ -68,6 +68,7 @@ mod replica;
 mod reports;
 mod routes;
 mod server;
+mod sole_voter;
 mod store;
 mod tls;
 mod types;

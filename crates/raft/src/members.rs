@@ -26,6 +26,7 @@ use crate::disk::PersistentState;
 use crate::join::ask;
 use crate::level::{self, LEVEL};
 use crate::message::Reply;
+use crate::sole_voter;
 use crate::types::{LogId, Raft};
 
 /// Maximum time for one step. The command repeats its request.
@@ -183,6 +184,12 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         while !responds(&standings) && begun.elapsed() < STEP_TIMEOUT {
             sleep(PROBE_INTERVAL).await;
             standings = ask(core, after.clone()).await;
+        }
+        if core
+            .standing()
+            .is_ok_and(|own| sole_voter::is_outdated(&core.addr, &own, &standings))
+        {
+            return unavailable(format!("{}: {}", core.addr, sole_voter::OUTDATED));
         }
         let new = standings.iter().find(|(member, _)| member == address);
         let own_group = core.incarnation().replica.group();

@@ -65,6 +65,18 @@ pub(crate) enum Request {
     },
 }
 
+impl Request {
+    /// Returns the sender's vote, if this is a message of the consensus.
+    pub(crate) fn vote(&self) -> Option<&Vote> {
+        match self {
+            Request::Append { rpc, .. } => Some(&rpc.vote),
+            Request::Vote { rpc, .. } => Some(&rpc.vote),
+            Request::Snapshot { vote, .. } => Some(vote),
+            _ => None,
+        }
+    }
+}
+
 /// A request to the store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Call {

@@ -38,14 +38,14 @@ impl TestGroup {
         self.client().change_members(&change, soon()).await
     }
 
-    async fn add(&self, number: usize) {
+    pub(super) async fn add(&self, number: usize) {
         let added = self
             .change(MemberChange::Add(self.addrs[number].clone()))
             .await;
         added.unwrap();
     }
 
-    async fn remove(&self, number: usize) {
+    pub(super) async fn remove(&self, number: usize) {
         let removed = self
             .change(MemberChange::Remove(self.addrs[number].clone()))
             .await;

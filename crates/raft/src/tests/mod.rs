@@ -11,6 +11,7 @@ mod members;
 mod recovery;
 mod security;
 mod silence;
+mod sole_voter;
 mod storage;
 mod timings;
 mod tls;
