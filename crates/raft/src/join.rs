@@ -81,6 +81,8 @@ const NO_SUCCESSOR: &str = "the former store was given up, and this host reaches
 
 const GIVEN_UP: &str = "its store was given up by an operator, and replaced by a new one";
 
+const INTERRUPTED_REMOVAL: &str = "the removal of its vote was interrupted, and begins again";
+
 /// Whether and how the member may join.
 #[derive(Debug, PartialEq, Eq)]
 enum JoinDecision {
@@ -270,6 +272,12 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
                 reason: sole_voter::OUTDATED,
             });
         }
+        if let Some(entry) = members::unsent_removal(&core.addr, &own, &others) {
+            disk.truncate(entry.index).map_err(disk_error)?;
+            return Err(RaftError::Core {
+                reason: INTERRUPTED_REMOVAL.into(),
+            });
+        }
         let finds_store = others
             .iter()
             .flat_map(|it| &it.1)
@@ -445,6 +453,11 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         }
         if sole_voter::is_outdated(&core.addr, &own, &answers) {
             return sole_voter::OUTDATED.into();
+        }
+        if core.lock_epoch().is_none()
+            && members::unsent_removal(&core.addr, &own, &answers).is_some()
+        {
+            return INTERRUPTED_REMOVAL.into();
         }
         let is_of_this_group =
             |answer: &PersistentState| own.group.is_some() && answer.group == own.group;

@@ -10,7 +10,7 @@
 //!
 //! Each intermediate state is safe if the leader fails. The next leader completes step 3 ([`complete`]), and the operator's command retries
 //! until the change is done. A removed member learns of its removal from the others and stops participating. It cannot win an election,
-//! because its log lacks the removal.
+//! because its log lacks the removal. A leader that removes itself takes part until that is committed ([`unsent_removal`]).
 
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::disk::PersistentState;
 use crate::join::ask;
 use crate::level::{self, LEVEL};
 use crate::message::Reply;
+use crate::overview::Standing;
 use crate::sole_voter;
 use crate::types::{LogId, Raft};
 
@@ -81,6 +82,32 @@ pub(crate) fn voters(membership: &Membership) -> Vec<String> {
 
 pub(crate) fn votes(membership: &Membership, address: &str) -> bool {
     membership.voter_ids().any(|id| id == node_id(address))
+}
+
+/// Returns the entry with which `member` has removed itself as the leader, if the remaining voters lack it.
+///
+/// Those voters still have the joint membership, and may need the member's vote. The member would refuse it, because its log is longer, and
+/// cannot stand for election itself. It must therefore drop this entry and all later ones. That loses nothing: these entries are committed by
+/// a majority of the remaining voters alone, and a candidate with the joint membership needs such a majority too.
+pub(crate) fn unsent_removal(
+    member: &str,
+    own: &PersistentState,
+    others: &[Standing],
+) -> Option<LogId> {
+    let last = own.membership.as_ref().filter(|it| !votes(it, member))?;
+    let entry = (*last.log_id())?;
+    let remaining = others
+        .iter()
+        .filter(|it| votes(last, &it.0))
+        .flat_map(|it| &it.1);
+    let theirs = remaining
+        .filter(|it| it.group == own.group)
+        .flat_map(|it| &it.membership)
+        .max_by_key(|it| *it.log_id())?;
+    let is_joint = theirs.membership().get_joint_config().len() > 1;
+    let is_unsent = own.applied < Some(entry) && *theirs.log_id() < Some(entry);
+    let is_own = entry.leader_id.node_id == node_id(member);
+    (is_own && is_unsent && is_joint && votes(theirs, member)).then_some(entry)
 }
 
 impl Core {

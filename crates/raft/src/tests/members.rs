@@ -1,10 +1,11 @@
 //! The group changes while it works.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use openraft::{BasicNode, Entry, EntryPayload, Membership};
 use primacy_dcs::{Condition, Outcome, StoreMemberState};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -14,7 +15,11 @@ use tokio::time::Instant;
 
 use super::group::{restore, save, wipe};
 use super::{TestGroup, eventually, get, put, set, soon};
+use crate::config::node_id;
+use crate::disk::Disk;
+use crate::level::LEVEL;
 use crate::members::{MemberChange, voters};
+use crate::types::{Group, LogId};
 use crate::{RaftClient, RaftConfig};
 
 impl TestGroup {
@@ -239,6 +244,58 @@ async fn the_leader_dies_during_a_change() {
     }
     set(&*group.store(new), "/k", "goes on").await;
     writer.finish(&group, 0).await;
+}
+
+/// The window is one message, so the test writes the files that a power cut leaves: the leader has one entry more than the other voter.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_two_loses_power_while_it_removes_itself() {
+    for received in [0, 1] {
+        let mut group = TestGroup::started(2).await;
+        group.wait_for_level().await;
+        set(&*group.store(0), "/k", "kept").await;
+        let leaver = group.wait_for_leader().await;
+        let heir = 1 - leaver;
+        group.stop(leaver).await;
+        group.stop(heir).await;
+        let id = |host: usize| node_id(&group.addrs[host]);
+        let node = |host: usize| (id(host), BasicNode::new(&group.addrs[host]));
+        let steps = [
+            Membership::new(
+                vec![[id(0), id(1)].into(), [id(heir)].into()],
+                BTreeMap::from([node(0), node(1)]),
+            ),
+            Membership::new(vec![[id(heir)].into()], BTreeMap::from([node(heir)])),
+        ];
+        let open = |host: usize| {
+            Disk::open(group.dirs[host].path(), &group.addrs[host], &group.addrs).unwrap()
+        };
+        let mut log: Vec<Entry<Group>> = open(leaver).entries(..).unwrap();
+        let shared = log.len() + received;
+        for membership in steps {
+            let last = log.last().unwrap().log_id;
+            log.push(Entry {
+                log_id: LogId::new(last.leader_id, last.index + 1),
+                payload: EntryPayload::Membership(membership),
+            });
+        }
+        let encode = |it: &Entry<Group>| (it.log_id.index, serde_json::to_vec(it).unwrap());
+        let log: Vec<_> = log.iter().map(encode).collect();
+        open(heir).append(&log[..shared], LEVEL).unwrap();
+        open(leaver).append(&log[..=shared], LEVEL).unwrap();
+
+        group.start_joined(leaver).await;
+        group.start_joined(heir).await;
+        eventually("the removal", || {
+            (group.voters(heir).len() == 1).then_some(())
+        })
+        .await;
+        for host in [heir, leaver] {
+            assert_eq!(
+                get(&*group.store(host), "/k").await.as_deref(),
+                Some("kept")
+            );
+        }
+    }
 }
 
 /// Five hosts of which at least three are members, and what happens to them at random.
