@@ -140,15 +140,18 @@ impl RaftClient {
         Overview::of(self.outside.standings(deadline).await.0)
     }
 
-    /// Finds out what is left after the loss of a majority.
+    /// Finds out what is left after the loss of a majority. If a majority responds by the deadline, a trial of the store follows.
     ///
     /// # Errors
     /// Why there is nothing to recover, or nothing to recover from.
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
-        recovery::remains(
-            self.outside.heir.as_deref(),
-            &self.outside.probe(deadline).await,
-        )
+        let answers = self.outside.probe(deadline).await;
+        let remains = recovery::remains(self.outside.heir.as_deref(), &answers)?;
+        let (store, limit) = (self.store(), Instant::now() + recovery::TRIAL_TIMEOUT);
+        if remains.has_majority && store.read(recovery::TRIAL_PREFIX, limit).await.is_ok() {
+            return Err(recovery::WORKS.into());
+        }
+        Ok(remains)
     }
 
     /// Requests that the survivor create a new group with its data, without the lost members.

@@ -10,6 +10,9 @@
 //!    host that knows of the recovery.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::command::Answer;
 use crate::config::node_id;
@@ -18,8 +21,19 @@ use crate::disk::PersistentState;
 use crate::join::ask;
 use crate::lineage;
 use crate::members::{Membership, voters};
-use crate::message::Reply;
+use crate::message::{Body, Call, Reply};
 use crate::overview::{Standing, of_newest_group};
+
+pub(crate) const WORKS: &str = "a majority of the members works, so there is nothing to recover: remove lost members with `store members remove`";
+
+/// A prefix without keys. Reading it shows whether a majority follows a leader.
+pub(crate) const TRIAL_PREFIX: &str = "/.trial";
+
+/// Maximum time for the command's trial. It covers several elections, so that a store which is starting does not count as blocked.
+pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum time for the survivor's own trial, which must end before the command's request does.
+const LAST_TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What is left of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +44,8 @@ pub struct Remains {
     pub others: Vec<String>,
     /// Members that do not respond, or have lost their files.
     pub lost: Vec<String>,
+    /// A majority responds. It may still be unable to decide, because of an old file, a failed disk, or a firewall.
+    pub has_majority: bool,
     /// Empty if no host has data.
     pub(crate) group: String,
 }
@@ -52,7 +68,7 @@ pub(crate) struct Successor {
 /// The file of a host that has lost its vote is no base for a new store: it may be months old.
 ///
 /// # Errors
-/// Why there is nothing to recover, or nothing to recover from.
+/// Why there is nothing to recover from.
 pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remains, String> {
     let (standings, membership) = of_newest_group(answers);
     let heir = heir.filter(|heir| answers.iter().any(|it| it.0 == *heir && it.1.is_some()));
@@ -69,6 +85,7 @@ pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remain
                 .filter(|it| it.1.is_none())
                 .map(|it| it.0)
                 .collect(),
+            has_majority: false,
             group: String::new(),
         }),
         (_, Some(membership)) => assess(&membership, &standings),
@@ -79,7 +96,7 @@ pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remain
 /// Finds out what is left of the group with these voters.
 ///
 /// # Errors
-/// Why there is nothing to recover, or nothing to recover from.
+/// Why there is nothing to recover from.
 fn assess(
     membership: &Membership,
     standings: &[(String, Option<PersistentState>)],
@@ -102,24 +119,22 @@ fn assess(
     let ids: BTreeSet<u64> = able.iter().map(|(member, _)| node_id(member)).collect();
     let has_majority =
         |config: &BTreeSet<u64>| config.intersection(&ids).count() > config.len() / 2;
-    if membership
-        .membership()
-        .get_joint_config()
+    let configs = membership.membership().get_joint_config();
+    let Some((survivor, standing)) = able
         .iter()
-        .all(has_majority)
-    {
-        return Err(
-            "a majority of the members responds, so there is nothing to recover: remove lost members with `store members remove`"
-                .into(),
-        );
-    }
-    let Some((survivor, standing)) = able.iter().max_by_key(|(_, standing)| standing.last_log)
+        .max_by_key(|(_, standing)| (standing.is_able(), standing.last_log))
     else {
         return Err(
             "no member with data responds: start one, or start new members and use `store restore`"
                 .into(),
         );
     };
+    if let Some(error) = &standing.disk_failure {
+        return Err(format!(
+            "{survivor} has the data of the store, but cannot write to its disk ({error}). Repair the disk, or stop that host and \
+             run the command again"
+        ));
+    }
     let survivor = (*survivor).clone();
     let group = standing.group.clone().unwrap_or_default();
     let is_able = |member: &String| able.iter().any(|(other, _)| *other == member);
@@ -131,8 +146,21 @@ fn assess(
         survivor,
         others,
         lost,
+        has_majority: configs.iter().all(has_majority),
         group,
     })
+}
+
+async fn confirms_read(core: &Core) -> bool {
+    let call = Call {
+        body: Body::Read {
+            prefix: TRIAL_PREFIX.into(),
+        },
+        forwarded: false,
+        group: None,
+    };
+    let reply = core.call(call, Instant::now() + LAST_TRIAL_TIMEOUT).await;
+    matches!(reply, Reply::Items(_))
 }
 
 /// Creates a new group with the data of this member, without the members `lost` of the former `group`. Refuses if the situation has
@@ -170,6 +198,9 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         }
         Ok(remains) if remains.lost.iter().any(|member| !lost.contains(member)) => {
             return refused("more members are missing now: run the command again".into());
+        }
+        Ok(remains) if remains.has_majority && confirms_read(core).await => {
+            return refused(WORKS.into());
         }
         Ok(_) => {}
     }

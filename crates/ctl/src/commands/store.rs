@@ -118,7 +118,12 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         true => "all other hosts".into(),
         false => lost.join(", "),
     };
-    if remains.has_data() {
+    if remains.has_majority {
+        context.print(format!(
+            "A majority of the store responds, but confirms no read. The logs of its hosts name the cause: remove that if you can. \
+             Otherwise {survivor} can continue alone with its own data. All changes that it has not received are then lost."
+        ))?;
+    } else if remains.has_data() {
         context.print(format!(
         "The store has lost its majority: {lost} cannot decide. {survivor} can continue alone with its own data. Given up are all \
          changes that it has not received, also if they were acknowledged, and the data of all other members. A member that \
@@ -278,7 +283,8 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
     if let Err(StoreError::Unavailable { reason, .. }) = store.read(&prefix, store_deadline()).await
     {
         refuse!(
-            "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check their logs, and the network between them"
+            "{deciding} of {total} members of the store respond{missing}, but no majority confirms a read ({reason}). Check their logs, \
+             and the network between them. If the cause cannot be removed, run `primacy store recover`"
         );
     }
     if format == Format::Pretty {

@@ -353,7 +353,7 @@ async fn a_member_of_a_former_group_is_kept_out() {
 }
 
 /// Waits until `number` has applied the write that gave `/k` this value. A write returns earlier, when any majority has it.
-async fn wait_until_applied(group: &TestGroup, number: usize, value: &str) {
+pub(super) async fn wait_until_applied(group: &TestGroup, number: usize, value: &str) {
     let holds = |state: &State| {
         let item = state.keys.get("/k");
         item.is_some_and(|item| item.value.0 == value.as_bytes())
@@ -366,7 +366,7 @@ async fn wait_until_applied(group: &TestGroup, number: usize, value: &str) {
 }
 
 /// Waits until `other` remembers every change that the file of `number` has had.
-async fn wait_until_remembered(group: &TestGroup, number: usize, other: usize) {
+pub(super) async fn wait_until_remembered(group: &TestGroup, number: usize, other: usize) {
     let count = |at: usize| {
         let saved = group
             .node(at)

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::group::{restore, save, wipe};
+use super::group::{restore, save, wait_until_applied, wait_until_remembered, wipe};
 use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
 use crate::join::ask;
 use crate::members::MemberChange;
@@ -110,6 +110,31 @@ async fn members_that_were_only_cut_off_give_way() {
         get(&*group.store(other), "/k").await.as_deref(),
         Some("new")
     );
+}
+
+/// A member with an old file waits for all others, and one of them is lost.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_that_responds_but_cannot_decide_is_recovered() {
+    let mut group = TestGroup::started(3).await;
+    group.wait_for_level().await;
+    group.stop(1).await;
+    let old = save(&group, 1);
+    group.start(1).await;
+    set(&*group.store(0), "/k", "kept").await;
+    for number in [0, 1] {
+        wait_until_applied(&group, number, "kept").await;
+    }
+    wait_until_remembered(&group, 1, 0).await;
+    group.stop(2).await;
+    group.stop(1).await;
+    restore(&group, 1, &old);
+    group.start(1).await;
+    let client = group.client();
+    let remains = client.remains(soon()).await.unwrap();
+    assert!(remains.has_majority);
+    assert_eq!(remains.survivor, group.addrs[0]);
+    client.recover(&remains, soon()).await.unwrap();
+    assert_eq!(get(&*group.store(1), "/k").await.as_deref(), Some("kept"));
 }
 
 /// With several survivors, the one with the newest data founds the group.
