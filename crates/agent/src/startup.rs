@@ -115,7 +115,15 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
         exit,
         logging,
         is_paused,
-    } = serve(host, joined, node, Registrar::new(opened.services), signals).await?;
+    } = serve(
+        host,
+        joined,
+        node,
+        Registrar::new(opened.services),
+        signals,
+        votes.as_ref(),
+    )
+    .await?;
     if let Some(votes) = votes.filter(|_| exit.code == 0 && !is_paused) {
         votes.hand_over().await;
     }

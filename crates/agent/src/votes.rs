@@ -28,6 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time by which a handover delays the exit. systemd allows a minute for the whole stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time by which the question for the quorum delays a stop. It allows for two probes of a silent host.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Votes {
     keeper: Arc<Keeper>,
@@ -67,6 +69,20 @@ impl Votes {
                 keeper,
             }
         })
+    }
+
+    /// Ends this host's vote before PostgreSQL stops, if the stop ends the quorum anyway and the member is in `/sync`.
+    ///
+    /// Otherwise the last member would use the last moment of the quorum to continue alone, for the few seconds of its lease. After a
+    /// shutdown of all hosts in turn, no majority could then start without that member.
+    pub(crate) async fn prepare_stop(&self) {
+        if let Ok(Ok(true)) = timeout(PREPARATION_TIMEOUT, self.keeper.must_end_vote_first()).await
+        {
+            tracing::warn!(
+                "stopping this agent ends the quorum of the store, so writes stop until a majority of the voters runs again"
+            );
+            self.keeper.node.stop();
+        }
     }
 
     /// Moves this host's vote to a host without one, if the quorum needs it. The node must still run.
@@ -151,8 +167,8 @@ impl Keeper {
         Ok(())
     }
 
-    async fn hand_over(&self) -> Result<()> {
-        let client = self.client().await?;
+    /// Returns whether the store works now, and would not without this host's vote.
+    async fn is_needed(&self, client: &RaftClient) -> bool {
         let store = client.overview(within(REQUEST_TIMEOUT)).await.majority;
         let has_spare_voter = store.responding() > store.needed();
         // A host that still copies the data counts, because the stop may have interrupted the move of this vote.
@@ -161,12 +177,35 @@ impl Keeper {
             .iter()
             .filter(|it| it.state == StoreMemberState::Silent);
         let has_quorum = store.members.len() - silent.count() >= store.needed();
-        if has_spare_voter || !has_quorum || store.voters().all(|it| it.address != self.own.address)
-        {
+        let has_vote = store.voters().any(|it| it.address == self.own.address);
+        has_vote && has_quorum && !has_spare_voter
+    }
+
+    async fn hand_over(&self) -> Result<()> {
+        let client = self.client().await?;
+        if !self.is_needed(&client).await {
             return Ok(());
         }
         let seats = self.seats(&client).await?;
         apply(&client, &seats, &seats.handover(&self.own.address)).await
+    }
+
+    /// See [`Votes::prepare_stop`].
+    async fn must_end_vote_first(&self) -> Result<bool> {
+        let client = self.client().await?;
+        if !self.is_needed(&client).await {
+            return Ok(false);
+        }
+        let cluster = self.cluster.read(within(REQUEST_TIMEOUT)).await?;
+        let name = self.own.label().into();
+        let has_all_commits = cluster.sync.has_leader(&name) || cluster.sync.has_standby(&name);
+        // In failsafe mode, the remaining primary continues without a quorum.
+        Ok(has_all_commits
+            && !global_config(&cluster).failsafe_mode
+            && self
+                .seats(&client)
+                .await?
+                .stop_ends_quorum(&self.own.address))
     }
 
     /// Returns no seats in a pause.

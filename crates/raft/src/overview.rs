@@ -73,6 +73,11 @@ impl Observer {
         self.0.note_caller(Some(address));
     }
 
+    /// Ends this host's part in the store, ahead of [`crate::RaftNode::shutdown`].
+    pub fn stop(&self) {
+        self.0.stop.cancel();
+    }
+
     /// Returns whether this host leads the store.
     pub fn leads(&self) -> bool {
         self.0.lock_epoch().is_some()

@@ -38,6 +38,11 @@ pub(crate) trait Route: Send + Sync + 'static {
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent>;
 
+    /// Returns whether all further attempts would fail.
+    fn is_closed(&self) -> bool {
+        false
+    }
+
     /// See [`Store::members`]. Only clients show them.
     async fn members(&self, _deadline: Instant) -> Vec<StoreMember> {
         Vec::new()
@@ -52,6 +57,10 @@ impl Route for Arc<Core> {
 
     fn watch(&self, prefix: &str) -> mpsc::Receiver<WatchEvent> {
         Core::watch(self, prefix)
+    }
+
+    fn is_closed(&self) -> bool {
+        self.stop.is_cancelled()
     }
 }
 
@@ -88,6 +97,10 @@ impl<R: Route> RaftStore<R> {
         let mut lost = None;
         let mut refused = "the deadline of the request had passed".to_owned();
         while Instant::now() < deadline {
+            if self.route.is_closed() {
+                refused = "this host has stopped its part of the store".to_owned();
+                break;
+            }
             let until = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
             let attempt = timeout_at(until, self.route.attempt(body.clone(), until)).await;
             match attempt {

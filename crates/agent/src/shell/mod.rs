@@ -356,13 +356,22 @@ impl Shell {
         ));
     }
 
-    /// Runs until the machine decides to exit.
+    /// Runs until the machine decides to exit. `prepare_stop` runs beside the loop, between a signal to stop and the shutdown.
     pub(crate) async fn run(
         mut self,
         mut events: mpsc::UnboundedReceiver<Event>,
         mut requests: mpsc::Receiver<Request>,
         mut signals: Signals,
+        prepare_stop: impl Future<Output = ()>,
     ) -> (Exit, Logging) {
+        let stop = async {
+            tokio::select! {
+                _ = signals.terminate.recv() => {}
+                _ = signals.interrupt.recv() => {}
+            }
+            prepare_stop.await;
+        };
+        let mut stop = std::pin::pin!(futures_util::FutureExt::fuse(stop));
         let mut watch = self.store.client.watch();
         let mut lease_limit = self.store.client.store().lease_limit();
         let mut reloads = self.postgres.server.reloads();
@@ -387,8 +396,7 @@ impl Shell {
                 Some(found) = self.postgres.found_programs.recv() => { self.take_programs(found); None }
                 Some(Ok(trial)) = self.postgres.trials.join_next() => { self.take_trial(trial); None }
                 () = clock::until(ping) => { self.outputs.supervisor.tick(self.is_on_time()); None }
-                _ = signals.terminate.recv() => Some(Event::Terminate),
-                _ = signals.interrupt.recv() => Some(Event::Terminate),
+                () = &mut stop => Some(Event::Terminate),
                 _ = signals.hangup.recv() => { self.reload(); None }
             };
             // The event may be the result of a renewal that the store has shortened.

@@ -32,6 +32,7 @@ use crate::shell::{Parts, Shell, Signals};
 use crate::silent_standbys::SharedStandbys;
 use crate::supervisor::SystemdNotifier;
 use crate::upgrade::Upgrader;
+use crate::votes::Votes;
 use crate::watchdog::{self, WatchdogThread};
 use crate::{citus, clock, settings};
 
@@ -61,6 +62,7 @@ pub(super) async fn serve(
     node: Option<Observer>,
     registrar: Registrar,
     signals: Signals,
+    votes: Option<&Votes>,
 ) -> anyhow::Result<Stopped> {
     let Host {
         configuration,
@@ -205,7 +207,14 @@ pub(super) async fn serve(
     };
     let (mut shell, events) = Shell::new(parts);
     shell.serve(api);
-    let (exit, logging) = shell.run(events, request_queue, signals).await;
+    let prepare_stop = async {
+        if let Some(votes) = votes {
+            votes.prepare_stop().await;
+        }
+    };
+    let (exit, logging) = shell
+        .run(events, request_queue, signals, prepare_stop)
+        .await;
     let is_paused = last_status.borrow().global.pause;
     Ok(Stopped {
         exit,

@@ -221,6 +221,21 @@ impl Seats {
         seats.map_or_else(Vec::new, |it| it.changes())
     }
 
+    fn quorum_needs(&self, address: &str) -> bool {
+        let others = self.voters().filter(|it| it.host.address != address);
+        2 * others
+            .filter(|it| it.responds && !it.is_catching_up())
+            .count()
+            <= self.voters().count()
+    }
+
+    /// Returns whether the stop of the host at `address` leaves other voters without a quorum, because no host can take its vote.
+    pub fn stop_ends_quorum(&self, address: &str) -> bool {
+        self.voters().count() >= VOTES
+            && self.quorum_needs(address)
+            && self.handover(address).is_empty()
+    }
+
     /// Returns the changes that move the vote of the stopping host at `address` to another host, or that complete such a move.
     ///
     /// There are none if the quorum remains, or if no other member needs the store. There are none either if a voter has not registered,
@@ -234,18 +249,13 @@ impl Seats {
         }
         let stays = |seat: &&Seat| seat.responds && !seat.leaves;
         let present = self.voters().count();
-        let working = after
-            .voters()
-            .filter(stays)
-            .filter(|it| !it.is_catching_up());
-        let ends_quorum = 2 * working.count() <= present;
         let is_needed = after.all.iter().filter(stays).any(|it| it.serves);
         let are_registered = self.voters().all(|it| it.host.name.is_some());
         let settled = self
             .left_to_agents()
             .map_or(present, |it| it.choose().len());
         let keeps_number = after.choose().len() >= present.min(settled);
-        if ends_quorum && is_needed && are_registered && keeps_number {
+        if self.quorum_needs(address) && is_needed && are_registered && keeps_number {
             after.changes()
         } else {
             Vec::new()

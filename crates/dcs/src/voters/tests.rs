@@ -125,6 +125,19 @@ fn a_stop_may_move_a_vote_but_never_reduces_the_voters() {
     }
 }
 
+#[test]
+fn a_stop_ends_the_quorum_if_no_host_can_take_the_vote() {
+    for (hosts, expected) in [
+        ("V VL V?", true),
+        ("V VL V? S", true),
+        ("V VL V? .", false),
+        ("V VL V", false),
+        ("V ?", false),
+    ] {
+        assert_eq!(seats(hosts).stop_ends_quorum("0"), expected, "{hosts}");
+    }
+}
+
 fn has_quorum(seats: &Seats) -> bool {
     2 * seats.voters().filter(|it| it.responds).count() > seats.voters().count()
 }
