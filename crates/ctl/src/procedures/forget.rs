@@ -97,15 +97,20 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     } else {
         name_silent_voters(context, &remote).await?;
     }
-    match leader.filter(|_| has_slot) {
-        Some(leader) => {
-            drop_slot(context, &remote, &target, &cluster, leader, slot).await?;
-            context.print(format!(
-                "{name} is forgotten, and the members drop its slot."
-            ))?;
-        }
-        None => context.print(format!("{name} is forgotten."))?,
+    // The leader lists a former standby even after its slot has expired, and advice in an outage would name it.
+    let mut followers = cluster
+        .status
+        .flushed
+        .iter()
+        .flat_map(|it| it.followers.keys());
+    let is_listed = has_slot || followers.any(|it| slot_name(it) == slot);
+    if let Some(leader) = leader.filter(|_| is_listed) {
+        drop_slot(context, &remote, &target, &cluster, leader, slot).await?;
     }
+    context.print(match has_slot {
+        true => format!("{name} is forgotten, and the members drop its slot."),
+        false => format!("{name} is forgotten."),
+    })?;
     if context.has_own_authorities() {
         context.print("Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.")?;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use primacy_model::{Cluster, FlushedWal, Lsn, Role, Timeline, WalStatus};
+use primacy_model::{Cluster, FlushedWal, Lsn, Role, Timeline, WalStatus, slot_name};
 
 use super::published;
 use super::state::LostWal;
@@ -195,7 +195,8 @@ impl Machine {
         let earlier = last
             .filter(continues)
             .into_iter()
-            .flat_map(|last| last.followers.clone());
+            .flat_map(|last| last.followers.clone())
+            .filter(|(name, _)| view.forgotten_member() != Some(&slot_name(name)));
         Some(FlushedWal {
             followers: earlier
                 .chain(followers.map(|name| (name.clone(), timeline)))

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use primacy_model::{ControlState, FlushedWal, JournalEvent, Lsn, ProblemKind, Timeline};
+use primacy_model::{
+    ControlState, DynamicConfig, FlushedWal, JournalEvent, Lsn, ProblemKind, Timeline, Version,
+};
 
 use crate::tests::driver::{Driver, step_of};
 use crate::tests::world::{self, World};
@@ -216,6 +218,29 @@ fn data_lost_wal_ends_when_the_member_has_caught_up_with_an_older_leader() {
     (driver.cluster, driver.server) = (healed.cluster, healed.server);
     driver.pass_time(2 * CYCLE, |_| false);
     assert_eq!(problem(&driver), None);
+}
+
+#[test]
+fn an_absent_follower_is_published_until_it_is_forgotten() {
+    for (forgotten, is_published) in [("pg8", true), ("pg_9", false)] {
+        let mut world = published(World::of("pg1"));
+        let flushed = world.cluster.status.flushed.as_mut().unwrap();
+        flushed.followers.insert("pg-9".into(), Timeline(1));
+        let (mut view, wal) = (world.cluster.clone(), world.wal().clone());
+        let mut driver = Driver::starting(world);
+        driver.pass_time(CYCLE, |_| false);
+        view.config = Some(DynamicConfig {
+            value: [("forgotten_member".into(), forgotten.into())]
+                .into_iter()
+                .collect(),
+            version: Version(2),
+        });
+        let followers = driver.machine.flushed_wal(&view, &wal).unwrap().followers;
+        assert_eq!(
+            followers.keys().any(|it| it.as_str() == "pg-9"),
+            is_published
+        );
+    }
 }
 
 /// pg2 has WAL of timeline 1 that the leader lacks. `leader` has published that `follower` streamed that timeline.
