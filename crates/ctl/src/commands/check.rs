@@ -46,7 +46,7 @@ async fn expired_keys(context: &Context) -> Option<String> {
         .ok()?;
     let end = chain.iter().map(|it| it.end).min()?;
     (end < Timestamp::now()).then(|| format!(
-        "the certificate {file} expired on {}. Use `primacy join --renew`, as in \"After the keys have expired\" in runbook.md",
+        "the certificate {file} expired on {}. Use `primacy join --renew`, as in \"Expired certificates\" in certificates.md",
         end.strftime("%F %T UTC")
     ))
 }
