@@ -538,10 +538,13 @@ impl Facts<'_> {
 
     fn unreadable_archives(&self) -> impl Iterator<Item = Problem> {
         self.possible_leaders().filter_map(|Member { name, .. }| {
-let (file, exists) = self.archived()?;
-let text = format!("restore_command on {name} does not return {file}, which the leader has archived and can fetch. The agent's log has its error");
-(exists && !self.of(name)?.has_fetched?).then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
-})
+            let (file, exists) = self.archived()?;
+            let text = format!(
+                "restore_command on {name} does not return {file}, which the leader has archived and can fetch. \
+                 The agent's log has its error"
+            );
+            (exists && !self.of(name)?.has_fetched?).then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
+        })
     }
 
     fn has_fast_failover(&self) -> bool {

@@ -34,7 +34,7 @@ pub(super) enum Stage {
     Finish,
 }
 
-/// The value of `site_switchover` in the configuration of the site that is not promoted. Agents ignore it.
+/// The value of `site_switchover` in the configuration of the site that is not promoted. Its leader deletes a leftover one.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Marker {
