@@ -62,11 +62,11 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "ttl" Seconds(20), Is("30"), Live =>
-                "Lifetime of the leader key. If the host of the primary is lost, another member takes over after this time at the latest. The embedded store allows 4 s and more.";
+                "Lifetime of the leader key. If the host of the primary is lost, and no fast failover is possible, the leader race begins when the key expires. The embedded store allows 4 s and more.";
             "loop_wait" Seconds(1), Is("10"), Live =>
                 "Time between two passes of the HA loop, and between two renewals of the leader key. `loop_wait + 2 * retry_timeout` must not exceed `ttl`: larger values are lowered.";
             "retry_timeout" Seconds(3), Is("10"), Live =>
-                "Maximum time for the attempts of one operation on the store or on PostgreSQL. A primary that cannot reach the store for longer is demoted. The embedded store allows 1 s and more.";
+                "Maximum time for the attempts of one operation on the store or on PostgreSQL. A primary that cannot reach the store for longer is demoted, unless the other members let it continue: see `failsafe_mode`. The embedded store allows 1 s and more.";
             "maximum_lag_on_failover" Bytes(0), Is("1048576"), Live =>
                 "A replica that is further behind the last known WAL position of the leader does not take over.";
             "check_timeline" Unchecked(&Bool), Is("false"), Live =>
@@ -100,7 +100,7 @@ pub(super) static GROUPS: &[Group] = &[
             "leader_ttl" Seconds(4), Unset, Live =>
                 "A shorter lifetime than `ttl` for the leader key alone, on any store that grants it. It speeds up the failovers that wait for the lease, as in asynchronous mode. It applies while every member supports it, and not in the first `ttl` of a leader. A primary that stands still for more than half of this time may be stopped.";
             "primary_silence_timeout" Unchecked(&Positive), Is("1"), Live =>
-                "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
+                "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it and `ttl` above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
             "standby_silence_timeout" Unchecked(&Positive), Is("2.5"), Live =>
                 "Maximum time for which commits wait for a synchronous standby that has gone silent. Raise it if your hosts stand still for longer, for example during a live migration. With 0, commits wait until the member key expires or PostgreSQL's `wal_sender_timeout` is over.";
         },
@@ -783,7 +783,7 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
-        title: "Store: Kubernetes",
+        title: "Store: Kubernetes (experimental)",
         layer: Member,
         origin: Patroni,
         sections: &[("kubernetes", "KUBERNETES_")],
@@ -811,7 +811,7 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
-        title: "Citus",
+        title: "Citus (experimental)",
         layer: Member,
         origin: Patroni,
         sections: &[("citus", "CITUS_")],

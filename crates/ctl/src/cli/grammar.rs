@@ -131,7 +131,7 @@ const SUMMARIES: [Summary; 36] = [
     Summary(
         SWITCHOVER_SITE,
         "[OPTIONS] --to FILE [CLUSTER_NAME]",
-        "Exchange the roles of this cluster and its standby cluster, without losing a commit",
+        "Exchange the roles of this cluster and its standby cluster, without losing a commit (experimental)",
     ),
     Summary(
         TOP,
@@ -407,7 +407,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             .action(ArgAction::Append)
             .value_hint(ValueHint::Other)
     };
-    let group = || option("group", None, "Citus group").value_name("INTEGER");
+    let group = || option("group", None, "Citus group (experimental)").value_name("INTEGER");
     let force = || flag("force", "Do not ask for confirmation at any point");
     let role = |help| {
         let role = option("role", Some('r'), help).value_name("ROLE");

@@ -163,10 +163,10 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             client_name(),
             flag("router", "Invite a router"),
             flag("witness", "Invite a witness"),
-            value("standby-cluster", "NAME", "Invite the first member of a second site, which follows this cluster"),
+            value("standby-cluster", "NAME", "Invite the first member of a second site, which follows this cluster (experimental)"),
             value("clients", "NETWORK", "With --standby-cluster: further applications and routers of that site; may be repeated").action(ArgAction::Append),
             flag("rekey", "With --standby-cluster: only give an existing site the keys of `rekey --compromised`"),
-            flag("switchover", "Let `switchover-site` on the other site use this cluster for an hour"),
+            flag("switchover", "Let `switchover-site` on the other site use this cluster for an hour (experimental)"),
             file(
                 "output",
                 Some('o'),
