@@ -17,6 +17,14 @@ pub(super) async fn renewed_and_restricted(commit: &str) -> Result<()> {
     follow(commit, "tests/manual/release-keys.md").await
 }
 
+pub(super) async fn with_linked_sites(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release-sites.md").await
+}
+
+pub(super) async fn stopped_down_to_one_voter(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release-voters.md").await
+}
+
 async fn follow(commit: &str, page: &str) -> Result<()> {
     let mut command = manual::runner(programs::installed_by("release.sh", commit)?);
     command.env("PRIMACY_TEST_NEW_EXECUTABLE", crate::EXECUTABLE);

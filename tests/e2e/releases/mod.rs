@@ -50,3 +50,11 @@ release!(from_d75e11c3:
     renewal_and_access_rules_as_root = installed::renewed_and_restricted,
     adoption_and_second_site_as_root = installed::adopted_with_a_second_site
 );
+release!(from_ef957f4f:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish,
+    linked_sites_as_root = installed::with_linked_sites,
+    only_voter_as_root = installed::stopped_down_to_one_voter
+);
