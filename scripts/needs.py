@@ -96,6 +96,7 @@ def needs(major: int) -> list[Need]:
         Need("an S3 server", "object_store", "scripts/conda.sh seaweedfs", "full", variable="PRIMACY_TEST_SEAWEEDFS"),
         Need("Prometheus", "prometheus", "scripts/setup.sh prometheus", "full"),
         Need("keepalived", "keepalived", "scripts/setup.sh keepalived", "full"),
+        Need("an LDAP server", "^manual::.*ldap", "scripts/setup.sh slapd", "full"),
         Need("vip-manager", "vip_manager", "scripts/program.sh vip-manager", "full"),
         Need("pgjdbc", "pgjdbc", "scripts/setup.sh drivers && scripts/program.sh pgjdbc", "full"),
         Need("postgres.js", "postgres_js", "scripts/setup.sh drivers && scripts/program.sh node-postgres", "full"),

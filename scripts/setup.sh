@@ -23,7 +23,7 @@ for group; do
             ;;
         root) needed+=("command nft nftables" "command mkfs.ext4 e2fsprogs" "command fsfreeze util-linux") ;;
         zookeeper) needed+=("command java default-jre-headless" "file /usr/share/java/zookeeper.jar libzookeeper-java") ;;
-        barman | debootstrap | keepalived | pgbackrest | pgbouncer | prometheus | tmux) needed+=("command $group $group") ;;
+        barman | debootstrap | keepalived | pgbackrest | pgbouncer | prometheus | slapd | tmux) needed+=("command $group $group") ;;
         systemd) needed+=("command systemd-analyze systemd") ;;
         drivers) needed+=("command npm npm" "command javac default-jdk-headless" "file /usr/share/java/postgresql.jar libpostgresql-jdbc-java") ;;
         frameworks)
@@ -84,7 +84,7 @@ if ((${#missing[@]})); then
         "${as_root[@]}" chmod 755 "$policy"
     fi
     services=()
-    for service in etcd haproxy nftables pgbouncer keepalived prometheus; do
+    for service in etcd haproxy nftables pgbouncer keepalived prometheus slapd; do
         [[ " ${missing[*]} " == *" $service"* ]] && services+=("$service")
     done
     [[ " ${missing[*]} " == *" podman "* ]] && services+=(podman{,-restart}.service podman.socket podman-auto-update.timer)

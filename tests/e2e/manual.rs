@@ -238,18 +238,19 @@ async fn ipv6_and_names_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/addresses.md"], false).await
 }
 
-mod long {
-    use super::*;
+#[tokio::test]
+async fn patroni_is_replaced_and_returns_as_root() -> Result<()> {
+    follow(&["tests/manual/migration.md"], true).await
+}
 
-    #[tokio::test]
-    async fn patroni_is_replaced_and_returns_as_root() -> Result<()> {
-        let pages = [
-            "tests/manual/patroni.md",
-            "docs/operate/migrate.md",
-            "tests/manual/healthy.md",
-        ];
-        follow(&pages, true).await
-    }
+#[tokio::test]
+async fn tags_volumes_and_removal_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/tasks.md"], false).await
+}
+
+#[tokio::test]
+async fn company_certificates_and_ldap_as_root() -> Result<()> {
+    follow(&["tests/manual/company.md"], false).await
 }
 
 fn files(directory: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
