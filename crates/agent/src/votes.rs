@@ -197,8 +197,8 @@ impl Keeper {
             return Ok(false);
         }
         let cluster = self.cluster.read(within(REQUEST_TIMEOUT)).await?;
-        let name = self.own.label().into();
-        let has_all_commits = cluster.sync.has_leader(&name) || cluster.sync.has_standby(&name);
+        let name = self.own.label();
+        let has_all_commits = cluster.sync.has_leader(name) || cluster.sync.has_standby(name);
         // In failsafe mode, the remaining primary continues without a quorum.
         Ok(has_all_commits
             && !global_config(&cluster).failsafe_mode
