@@ -9,9 +9,12 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parent / "package"
+# The pages kill services, and start them again themselves.
+SUPERVISES = PACKAGE.with_name("supervises").exists()
 PATRONI = "@PATRONI@"
 UNITS = Path("/usr/lib/systemd/system")
 ENABLED = Path("/etc/systemd/system/stand-in.wants")
@@ -61,7 +64,7 @@ def settings(unit):
 
 
 def start(unit):
-    if running(unit):
+    if running(unit) or running(f"{unit}.supervisor"):
         return
     unit_settings = settings(unit)
     user = unit_settings.get("User", ["root"])[0]
@@ -77,8 +80,55 @@ def start(unit):
     if nice:
         command = ["nice", "-n", str(int(nice[0]) - os.nice(0)), *command]
     log = open(f"/var/log/{unit}.log", "ab")
-    process = subprocess.Popen(command, cwd="/", env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-    Path(f"/run/{unit}.pid").write_text(str(process.pid))
+
+    def spawn() -> subprocess.Popen[bytes]:
+        process = subprocess.Popen(command, cwd="/", env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        write_pid(unit, process.pid)
+        return process
+
+    if not SUPERVISES:
+        spawn()
+    elif all(map(os.path.exists, unit_settings.get("ConditionPathExists", []))):
+        started, starting = os.pipe()
+        if os.fork() == 0:
+            os.setsid()
+            for descriptor in range(3):
+                os.dup2(log.fileno(), descriptor)
+            write_pid(f"{unit}.supervisor", os.getpid())
+            process = spawn()
+            os.close(starting)
+            supervise(unit, process, spawn)
+            os._exit(0)
+        os.close(starting)
+        os.read(started, 1)
+
+
+def write_pid(name: str, pid: int) -> None:
+    new = Path(f"/run/{name}.new")
+    new.write_text(str(pid))
+    new.replace(f"/run/{name}.pid")
+
+
+def supervise(unit: str, process: subprocess.Popen[bytes], spawn: Callable[[], subprocess.Popen[bytes]]) -> None:
+    """Restarts a failed service as its unit says, with systemd's defaults, until SIGTERM arrives."""
+    defaults = {"Restart": "no", "RestartSec": "100ms", "RestartPreventExitStatus": "", "StartLimitIntervalSec": "10", "StartLimitBurst": "5"}
+    policy = defaults | {key: values[-1] for key, values in settings(unit).items()}
+    starts = [time.monotonic()]
+    while status := process.wait():
+        print(f"systemd: {unit} failed with status {status} at {time.strftime('%T')}", flush=True)
+        if policy["Restart"] == "no" or str(status) in policy["RestartPreventExitStatus"].split():
+            return
+        time.sleep(seconds(policy["RestartSec"]))
+        now = time.monotonic()
+        starts = [it for it in starts if now - it < seconds(policy["StartLimitIntervalSec"])] + [now]
+        if len(starts) > int(policy["StartLimitBurst"]):
+            print(f"systemd: {unit} has reached its start limit", flush=True)
+            return
+        process = spawn()
+
+
+def seconds(span: str) -> float:
+    return float(span.removesuffix("ms")) / 1000 if span.endswith("ms") else float(span.removesuffix("s"))
 
 
 def running(unit):
@@ -91,11 +141,12 @@ def running(unit):
 
 
 def stop(unit):
-    pid = running(unit)
-    if pid:
-        os.kill(pid, signal.SIGTERM)
-    while running(unit):
-        time.sleep(0.05)
+    for name in (f"{unit}.supervisor", unit):
+        pid = running(name)
+        if pid:
+            os.kill(pid, signal.SIGTERM)
+        while running(name):
+            time.sleep(0.05)
 
 
 def boot():

@@ -21,10 +21,12 @@ and services are stand-ins: `apt install` copies the files of a package, and `sy
 `make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
 example of a time, and the commands can use tests/manual/functions.sh.
 
-With --serve, there is no page. A program requests hosts on the standard input: see testing/testkit/src/hosts.
+With --serve, there is no page. A program requests hosts on the standard input: see testing/testkit/src/hosts. These hosts
+restart a failed service as its unit says. With --disks, a power cut loses their unsynced writes, and /var/lib/postgresql is a mount.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import re
@@ -34,7 +36,10 @@ import subprocess
 import sys
 import textwrap
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+from manual_disk import Disk
 
 ROOT = Path(__file__).resolve().parent.parent
 HOSTS = {"pg1": "10.0.0.11", "pg2": "10.0.0.12", "pg3": "10.0.0.13", "client": "10.0.0.14", "pg4": "10.0.0.15",
@@ -74,6 +79,13 @@ if [[ -n ${PRIMACY_TEST_PG_BIN:-} ]]; then
     [[ -z $prefix || ! -e $prefix/usr/bin/pgbackrest ]] || ln -sf "$prefix/usr/bin/pgbackrest" /usr/bin/
 fi
 install -d -o postgres -g postgres /run/postgresql /var/lib/postgresql
+if [[ -d $1/volume ]]; then
+    mount --bind "$1/volume" /var/lib/postgresql
+    mount --bind "$1/var/log" /var/log
+    # These copies of the other hosts' mounts would keep their former images in memory.
+    for other in /mnt/*/volume; do [[ $other == "$1/volume" ]] || umount --lazy "${other%/*}"; done
+    sync --file-system "$1"
+fi
 ip link set lo up
 touch /run/up
 trap : TERM
@@ -84,6 +96,7 @@ while :; do sleep 1000 & wait; done
 class Hosts:
     def __init__(self, executable, patroni):
         self.processes = {}
+        self.disks = {}
         self.tools = WORK / "tools"
         self.installed = self.tools / "package"
         self.former = None
@@ -130,6 +143,24 @@ class Hosts:
         wait_for(f"{name} to be up", lambda: Path(f"/proc/{inner}/root/run/up").exists(), files / "console")
 
     def cut_power(self, names):
+        with contextlib.ExitStack() as namespaces, ThreadPoolExecutor() as pool:
+            # The end of a host's mounts would sync its disk.
+            for name in names:
+                namespaces.enter_context(open(f"/proc/{self.processes[name][1]}/ns/mnt"))
+            self.turn_off(names)
+            list(pool.map(Disk.lose_cache, [self.disks[name] for name in names if name in self.disks]))
+        for name in names:
+            (WORK / name / "pid").unlink(missing_ok=True)
+
+    def take_snapshot(self, name: str) -> None:
+        """The services of a running host stand still meanwhile."""
+        stopped = stop_descendants(self.processes[name][1]) if name in self.processes else []
+        self.disks[name].take_snapshot()
+        for pid in reversed(stopped):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+
+    def turn_off(self, names):
         # Without their links, the hosts cannot reset their connections.
         ip(f"link set {name} nomaster" for name in names)
         for name in names:
@@ -197,6 +228,17 @@ def hardware_address(address):
 
 def children(pid):
     return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+
+
+def stop_descendants(parent: int | str) -> list[int]:
+    stopped = []
+    for thread in Path(f"/proc/{parent}/task").glob("*"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            for pid in map(int, (thread / "children").read_text().split()):
+                os.kill(pid, signal.SIGSTOP)
+                stopped.append(pid)
+                stopped += stop_descendants(pid)
+    return stopped
 
 
 def wait_for(what, condition, log=None):
@@ -285,12 +327,15 @@ def perform(hosts, host, marks, commands, expected):
         sys.exit(f"FAILED with status {result.returncode}; the page has:\n{expected}")
 
 
-def serve(hosts):
+def serve(hosts, has_disks):
+    (hosts.tools / "supervises").touch()
     addresses = set()
     print("done", flush=True)
     for line in sys.stdin:
         match line.split():
             case ["boot", name, address]:
+                if has_disks and name not in hosts.disks:
+                    hosts.disks[name] = Disk(WORK / name, WORK / "disks" / name, prefers_xfs=len(hosts.disks) % 2 == 1)
                 hosts.start(name, address)
                 uninformed = [name] if address in addresses else hosts.processes
                 addresses.add(address)
@@ -299,6 +344,14 @@ def serve(hosts):
                     ip((f"neighbour replace {it} lladdr {hardware_address(it)} dev eth0" for it in addresses), hosts.command(host))
             case ["cut-power", *names]:
                 hosts.cut_power(names)
+            case ["halt", name]:
+                hosts.turn_off([name])
+                hosts.disks[name].sync()
+            case ["snapshot", name]:
+                hosts.take_snapshot(name)
+            case ["roll-back", name]:
+                hosts.disks[name].roll_back()
+                (WORK / name / "pid").unlink(missing_ok=True)
             case ["disconnect", *names]:
                 ip(f"link set {name} nomaster" for name in names)
             case ["connect", *names]:
@@ -314,6 +367,7 @@ def main():
     parser.add_argument("--patroni", help="the directory of Patroni's programs")
     parser.add_argument("--stay", action="store_true", help="keep the hosts until the standard input ends")
     parser.add_argument("--serve", action="store_true", help="boot and stop hosts as the standard input requests")
+    parser.add_argument("--disks", action="store_true", help="with --serve: give each host a disk on a loop device")
     parser.add_argument("page", nargs="*", type=Path)
     arguments = parser.parse_args()
     if arguments.serve == bool(arguments.page):
@@ -324,7 +378,7 @@ def main():
         os.execvpe("unshare", apart + [sys.executable, __file__, *sys.argv[1:]], inside)
     hosts = Hosts(arguments.executable, arguments.patroni)
     if arguments.serve:
-        return serve(hosts)
+        return serve(hosts, arguments.disks)
     # The pages choose their PostgreSQL themselves.
     os.environ.pop("PRIMACY_TEST_PG_BIN", None)
     for name, address in HOSTS.items():
