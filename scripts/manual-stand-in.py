@@ -116,6 +116,8 @@ def supervise(unit: str, process: subprocess.Popen[bytes], spawn: Callable[[], s
     starts = [time.monotonic()]
     while status := process.wait():
         print(f"systemd: {unit} failed with status {status} at {time.strftime('%T')}", flush=True)
+        for line in settings(unit).get("ExecStopPost", []):
+            subprocess.run(shlex.split(line.lstrip("-").replace("$$", "$")), env=os.environ | {"EXIT_STATUS": str(status)})
         if policy["Restart"] == "no" or str(status) in policy["RestartPreventExitStatus"].split():
             return
         time.sleep(seconds(policy["RestartSec"]))
