@@ -18,6 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) fn exit_on_panic(log: LogQueue) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if primacy_raft::is_checking_file() {
+            return;
+        }
         let report = panic.to_string().replace('\n', " ");
         if primacy_net::is_serving_connection() {
             tracing::error!("API: closing a connection after an internal error: {report}");

@@ -178,6 +178,9 @@ impl Disk {
             path: dir.to_owned(),
             error,
         })?;
+        if let Some(reason) = crate::integrity::damage(&path) {
+            return Err(RaftError::Damaged { path, reason });
+        }
         let mut db = Database::builder()
             .set_cache_size(CACHE_BYTES)
             .create(&path)
@@ -680,6 +683,8 @@ fn make_file(dir: &Path, path: &Path) -> std::io::Result<()> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
+    // The directory may be new. The member may not be permitted to read its parent.
+    let _ = File::open(dir.join("..")).and_then(|parent| parent.sync_all());
     File::open(dir)?.sync_all()
 }
 

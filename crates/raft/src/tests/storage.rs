@@ -117,6 +117,45 @@ fn a_truncated_file_is_refused() {
 }
 
 #[test]
+fn a_damaged_page_is_refused_or_unused() {
+    const PAGE: usize = 4096;
+    let dir = tempfile::tempdir().unwrap();
+    let disk = open(&dir, "a:1", &["a:1"]).unwrap();
+    let vote = Vote::new(777_777, 1);
+    disk.save_vote(&vote).unwrap();
+    disk.close();
+    let whole = std::fs::read(disk.path()).unwrap();
+    let is_refused = |bytes: Vec<u8>| {
+        std::fs::write(disk.path(), &bytes).unwrap();
+        match open(&dir, "a:1", &["a:1"]) {
+            Ok(disk) => {
+                assert_eq!(disk.standing().unwrap().vote, Some(vote));
+                false
+            }
+            Err(error) => {
+                assert!(matches!(error, RaftError::Damaged { .. }), "{error}");
+                assert!(std::fs::read(disk.path()).unwrap() == bytes);
+                true
+            }
+        }
+    };
+    let pages = whole.chunks(PAGE).enumerate();
+    let refused = pages.filter(|(number, page)| {
+        let mut bytes = whole.clone();
+        bytes[number * PAGE..][..page.len()].fill(0);
+        bytes != whole && is_refused(bytes)
+    });
+    assert!(refused.count() > 2);
+
+    // This damage still parses.
+    let mut bytes = whole.clone();
+    for at in (0..whole.len()).filter(|at| whole[*at..].starts_with(b"777777")) {
+        bytes[at] = b'1';
+    }
+    assert!(is_refused(bytes));
+}
+
+#[test]
 fn a_later_format_is_refused() {
     use redb::{Database, TableDefinition};
     let dir = tempfile::tempdir().unwrap();
