@@ -345,7 +345,7 @@ impl Identity {
 impl From<FrameError> for HandshakeError {
     fn from(error: FrameError) -> Self {
         match error {
-            FrameError::Io(error) => HandshakeError::Lost(error.to_string()),
+            FrameError::Io(error) => HandshakeError::Lost(tls::explain(&error)),
             error => HandshakeError::Refused(error.to_string()),
         }
     }
@@ -355,7 +355,7 @@ impl From<FrameError> for HandshakeError {
 fn tls_error(error: &std::io::Error) -> HandshakeError {
     match error.kind() {
         ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other => {
-            HandshakeError::Refused(format!("TLS: {error}"))
+            HandshakeError::Refused(format!("TLS: {}", tls::explain(error)))
         }
         _ => HandshakeError::Lost(format!("TLS: {error}; does the other end use it?")),
     }

@@ -102,6 +102,18 @@ pub(crate) async fn is_requested(stream: &TcpStream) -> io::Result<bool> {
     Ok(size == 1 && first == [HANDSHAKE])
 }
 
+/// Names the clock if either end has rejected the dates of a certificate. After a power cut, a host may boot with any date.
+pub(crate) fn explain(error: &io::Error) -> String {
+    let text = error.to_string();
+    let words = ["Expired", "expired", "NotValidYet", "not valid yet"];
+    match words.iter().any(|it| text.contains(it)) {
+        true => format!(
+            "{text} (the clock of one of the two hosts is wrong, or the certificate needs renewal)"
+        ),
+        false => text,
+    }
+}
+
 fn client_options(settings: &RaftTls) -> TlsClientOptions {
     let [cacert, cert, key] = [&settings.cacert, &settings.cert, &settings.key].map(Some);
     TlsClientOptions::of_files(cacert, cert, key, Verify::Full)
