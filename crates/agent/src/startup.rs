@@ -1,5 +1,6 @@
 //! Agent startup. It reports errors that need an operator, each in one sentence, before it changes anything on disk.
 
+mod boot;
 mod join;
 mod serve;
 
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use primacy_config::parameters::Managed;
 use primacy_config::{DcsSection, Environment, from_environment};
 use primacy_ha::Exit;
@@ -16,6 +17,7 @@ use primacy_postgres::Server;
 use primacy_raft::RaftNode;
 use tokio::signal::unix::{SignalKind, signal};
 
+pub(crate) use self::boot::{UnusableConfiguration, exit_code, require_store_volume};
 use self::join::join;
 use self::serve::{Host, Stopped, serve};
 use crate::clock::within;
@@ -36,14 +38,6 @@ pub(crate) async fn run(path: Option<PathBuf>) -> ExitCode {
     exit_code(start(path).await)
 }
 
-pub(crate) fn exit_code(result: anyhow::Result<u8>) -> ExitCode {
-    ExitCode::from(result.unwrap_or_else(|error| {
-        // Logging may not be set up yet.
-        eprintln!("Error: {error:#}");
-        1
-    }))
-}
-
 async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     primacy_net::install_crypto_provider();
     // Install the handler early, or SIGHUP would end the process. The reload is deferred until the HA loop runs.
@@ -56,8 +50,9 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     }
     let (environment, umask) = (environment(), umask());
     must_exist(path.as_deref(), &environment)?;
-    let mut configuration = Configuration::load(path, environment, umask)
-        .context("the configuration cannot be used")?;
+    boot::require_volumes(path.as_deref(), &environment, umask)?;
+    let mut configuration =
+        Configuration::load(path, environment, umask).map_err(UnusableConfiguration)?;
     let config = configuration.effective().local.clone();
     watchdog::check(&config.watchdog)?;
     let logging = Logging::install(&config.log, umask)?;

@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
 use primacy_config::{WitnessConfig, layers};
 use primacy_dcs::ClusterStore;
 use primacy_model::chain;
@@ -15,7 +14,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::logging::{self, LogHandle, Logging};
-use crate::startup::{environment, exit_code, must_exist, umask};
+use crate::startup::{
+    UnusableConfiguration, environment, exit_code, must_exist, require_store_volume, umask,
+};
 use crate::supervisor::SystemdNotifier;
 use crate::votes::Votes;
 
@@ -35,7 +36,8 @@ async fn witness(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let (environment, umask) = (environment(), umask());
     must_exist(path.as_deref(), &environment)?;
     let read = move || WitnessConfig::from_local(layers::load(path.as_deref(), &environment)?);
-    let mut config = read().context("the configuration cannot be used")?;
+    let mut config = read().map_err(UnusableConfiguration)?;
+    require_store_volume(&config.raft)?;
     let logging = Logging::install(&config.log, umask)?;
     tracing::info!("primacy {} runs as a witness", env!("CARGO_PKG_VERSION"));
     for warning in &config.warnings {

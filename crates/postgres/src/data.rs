@@ -7,5 +7,6 @@ pub(crate) mod directories;
 pub(crate) mod read_only;
 pub(crate) mod transfer;
 pub(crate) mod unfinished;
+pub mod volumes;
 pub(crate) mod wal_marker;
 pub(crate) mod wipe;

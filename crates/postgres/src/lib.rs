@@ -40,6 +40,7 @@ pub use config::text_file::read_lossy;
 pub use config::transient::TransientSettings;
 pub use config::working_settings::start_error;
 pub use data::control::{ControlFile, parse_controldata};
+pub use data::volumes;
 pub use data::wal_marker::WalMarker;
 pub use error::Error;
 pub use health::observe::ObserveOptions;

@@ -101,14 +101,16 @@ impl Account {
         write().map_err(Failure::file("write", path))
     }
 
-    /// Creates a directory for this user. One with other content keeps its owner.
+    /// Creates a directory for this user, durably. One with other content keeps its owner.
     pub(crate) fn provide(&self, path: &Path) -> Result<(), Failure> {
         let provide = || {
             let directory = Directory::create(path)?;
-            match directory.is_unused() {
-                true => self.own(&directory.open_to_change()?),
-                false => Ok(()),
+            if !directory.is_unused() {
+                return Ok(());
             }
+            let directory = directory.open_to_change()?;
+            self.own(&directory)?;
+            directory.sync_all()
         };
         provide().map_err(Failure::file("create", path))
     }

@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Mode, OFlags, fchmod, fstat, mkdirat, openat, renameat, unlinkat,
+    AtFlags, CWD, Dir, Mode, OFlags, fchmod, fstat, fsync, mkdirat, openat, renameat, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -37,10 +37,13 @@ impl Directory {
             Ok(handle) => (handle, self.chosen_by),
             Err(Errno::NOENT) => {
                 let mode = Mode::from_raw_mode(0o755);
-                mkdirat(self.open_to_change()?, name, mode)?;
+                let parent = self.open_to_change()?;
+                mkdirat(&parent, name, mode)?;
                 let handle = open(&self.handle, name, OFlags::NOFOLLOW)?;
                 // The services must be able to enter it, whatever root's umask is.
                 fchmod(&handle, mode)?;
+                fsync(&handle)?;
+                parent.sync_all()?;
                 (handle, None)
             }
             Err(_) => {

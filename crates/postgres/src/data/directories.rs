@@ -9,7 +9,7 @@ use crate::Error;
 use crate::config::files;
 
 /// The kernel's limit for a chain of symbolic links.
-const MAX_LINKS: usize = 40;
+pub(super) const MAX_LINKS: usize = 40;
 
 /// The top-level entries of a data directory that make up the cluster. Each version has its own.
 pub(crate) const CLUSTER_ENTRIES: [&str; 18] = [
@@ -143,11 +143,13 @@ pub(crate) fn mount_points() -> Result<Vec<PathBuf>, Error> {
     const MOUNTS: &str = "/proc/self/mountinfo";
     let table = crate::read_lossy(MOUNTS).map_err(Error::file("read", MOUNTS))?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    let unescape = |point: &str| {
-        let point = point.replace("\\040", " ").replace("\\011", "\t");
-        PathBuf::from(point.replace("\\012", "\n").replace("\\134", "\\"))
-    };
     Ok(points.map(unescape).collect())
+}
+
+/// Decodes a path in a table of mounts.
+pub(super) fn unescape(point: &str) -> PathBuf {
+    let point = point.replace("\\040", " ").replace("\\011", "\t");
+    PathBuf::from(point.replace("\\012", "\n").replace("\\134", "\\"))
 }
 
 /// Returns whether PostgreSQL has made this entry of a WAL directory. The directory may be a volume with other content.

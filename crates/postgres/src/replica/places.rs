@@ -4,7 +4,7 @@
 //! Before a copy, the agent therefore writes the names of those that are empty to a file beside the data directory. After a
 //! failure, also of the agent, it empties these and no others.
 //!
-//! While this file exists, a data directory without a control file is one that the agent has not finished deleting or copying.
+//! The file also marks a data directory that the agent has not finished deleting or copying.
 
 use std::fs::{File, read_dir};
 use std::io::{ErrorKind, Read};
@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 use primacy_model::{ReplicaMethod, SystemIdentifier};
 use tokio::time::Instant;
 
-use crate::config::files;
-use crate::data::copy_marker::{record, record_file, recorded};
+use crate::data::copy_marker::{forget, record, recorded};
 use crate::data::wipe::{linked, rename_aside};
 use crate::sql::connection::Connection;
 use crate::sql::conninfo::Conninfo;
@@ -116,9 +115,24 @@ impl Server {
     /// Removes the marker after a successful copy: the files in the listed directories now belong to the server.
     pub(crate) async fn forget_places(&self, deadline: Instant) -> Result<(), Error> {
         self.memory(|memory| memory.places.clear());
-        let file = record_file(&self.settings().data_dir);
-        self.disk("removing a marker", deadline, move || files::remove(&file))
+        self.in_data_dir("removing a marker", deadline, forget)
             .await
+    }
+
+    /// Flushes the file systems of the data. Unlike PostgreSQL's programs, an operator's script may not sync what it writes.
+    pub(crate) async fn flush_data(&self, deadline: Instant) -> Result<(), Error> {
+        self.in_data_dir("flushing the data", deadline, |data_dir| {
+            for path in linked_directories(data_dir)
+                .into_iter()
+                .chain([data_dir.into()])
+            {
+                File::open(&path)
+                    .and_then(|directory| Ok(rustix::fs::syncfs(directory)?))
+                    .map_err(Error::file("flush", path))?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub(super) async fn tablespace_locations(
@@ -155,7 +169,7 @@ impl Server {
 }
 
 /// The value of `waldir` among pg_basebackup's options.
-pub(super) fn wal_directory(arguments: &[String]) -> Option<PathBuf> {
+pub(crate) fn wal_directory(arguments: &[String]) -> Option<PathBuf> {
     let mut values = arguments
         .iter()
         .filter_map(|argument| argument.strip_prefix("--waldir="));

@@ -88,10 +88,6 @@ pub(super) async fn start(
         layout.config().display(),
         layout.tls.display()
     ));
-    if layout.root.is_none() && !context.options.is_set("no-start") {
-        // systemd refuses to start a service that has just failed five times.
-        let _ = layout.systemctl(&["reset-failed"]).await;
-    }
     let began = Timestamp::now();
     if !layout.start(context, &record.invitation).await? {
         return Ok(None);
@@ -156,10 +152,16 @@ async fn require_agent(layout: &Layout, record: &Record, began: Timestamp) -> Re
     let api =
         tokio::net::TcpStream::connect((record.invitation.address.as_str(), cluster.api_port));
     match tokio::time::timeout(AGENT_TIMEOUT, api).await {
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => refuse!(
-            "the agent of {name} has exited. Its last results:\n  {}\n`journalctl -u primacy` has its log. Correct the cause, and run the command again",
-            results()?.iter().tail(3).join("\n  ")
-        ),
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            let results = results()?.iter().tail(3).join("\n  ");
+            if layout.root.is_none() {
+                // systemd would repeat the failed bootstrap while the operator looks at its files.
+                layout.systemctl(&["stop"]).await?;
+            }
+            refuse!(
+                "the agent of {name} has exited. Its last results:\n  {results}\n`journalctl -u primacy` has its log. Correct the cause, and run the command again"
+            )
+        }
         _ => Ok(()),
     }
 }

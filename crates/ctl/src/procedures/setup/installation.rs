@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use primacy_postgres::services;
+use primacy_postgres::{services, volumes};
 use serde_json::Value;
 
-use super::invitation::{Content, Invitation, Role};
+use super::invitation::{Blueprint, Content, Invitation, Role};
 use super::layout::Layout;
 use super::record::{Record, Stage};
 use super::{config_text, files, requirements};
@@ -198,15 +198,46 @@ impl Layout {
         record.save(self, Stage::New)?;
         let invitation = &record.invitation;
         self.write_keys(invitation)?;
-        self.account.provide(&self.state(&invitation.cluster))?;
-        for directory in data
+        self.provide_directories(&invitation.cluster)?;
+        self.write_backup_files(invitation).map(drop)
+    }
+
+    /// Returns the directories in which the service creates the store and the data. It does not start without them.
+    fn directories(&self, cluster: &Blueprint) -> Vec<PathBuf> {
+        let data = self.data(cluster);
+        let of_data = data
             .ancestors()
             .take(2)
-            .filter(|it| self.role == Role::Member && (*it != data || data.exists()))
-        {
-            self.account.provide(directory)?;
+            .filter(|it| self.role == Role::Member && (*it != data || data.exists()));
+        [self.state(cluster)]
+            .into_iter()
+            .chain(of_data.map(PathBuf::from))
+            .collect()
+    }
+
+    fn provide_directories(&self, cluster: &Blueprint) -> Result<(), Failure> {
+        for directory in self.directories(cluster) {
+            volumes::require_mounted(&directory).map_err(|it| Failure::refused(it.to_string()))?;
+            self.account.provide(&directory)?;
         }
-        self.write_backup_files(invitation).map(drop)
+        Ok(())
+    }
+
+    /// Creates the directories again after a volume was replaced, and returns whether one was missing.
+    pub(super) fn provide_lost_directories(
+        &self,
+        cluster: &Blueprint,
+        progress: &Progress,
+    ) -> Result<bool, Failure> {
+        let lost = self
+            .directories(cluster)
+            .into_iter()
+            .find(|it| !it.exists());
+        if let Some(lost) = &lost {
+            self.provide_directories(cluster)?;
+            progress.step(format!("Created the missing {}.", lost.display()));
+        }
+        Ok(lost.is_some())
     }
 
     /// From here on, a service may run.
@@ -296,6 +327,7 @@ impl Layout {
             let timer = (self.role == Role::Member).then_some("primacy-backup.timer");
             self.systemctl(&[&["enable", "--now"], timer.as_slice()].concat())
                 .await?;
+            sync_enabled_units();
             return Ok(true);
         }
         let runs = self.root.is_some()
@@ -310,5 +342,17 @@ impl Layout {
             Some(_) => context.print(format!("The files are written. Start this as {}, then run the command again to finish:\n\n    {}", self.account.name(), self.start_command()))?,
         }
         Ok(runs)
+    }
+}
+
+/// `systemctl enable` does not sync its links, so the host would boot without the service after a power cut.
+fn sync_enabled_units() {
+    let entries = walkdir::WalkDir::new("/etc/systemd/system").max_depth(1);
+    for entry in entries
+        .into_iter()
+        .flatten()
+        .filter(|it| it.file_type().is_dir())
+    {
+        let _ = fs::File::open(entry.path()).and_then(|it| it.sync_all());
     }
 }

@@ -66,6 +66,10 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             layout.adapt_config_to_keys(&record, &progress)?;
         }
     }
+    // New certificates go to all hosts, so they do not show that the operator has given up this host's volume.
+    let has_created = !is_renewal
+        && !context.options.is_set("rekey")
+        && layout.provide_lost_directories(&record.invitation.cluster, &progress)?;
     let has_disabled = service::disable_others(&progress, &layout, &record).await?;
     let (is_repeated, has_data) = (layout.config().exists(), has_standby(&layout, &record));
     if !is_repeated {
@@ -88,8 +92,10 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         Stage::Finished => {
             let has_site = context.options.text("site").is_some() && layout.role != Role::Router;
             let has_moved_votes = has_site && settle_again(context, &layout, &record).await?;
-            let has_changed =
-                has_disabled || has_moved_votes || before != Some(layout.installed(&record));
+            let has_changed = has_created
+                || has_disabled
+                || has_moved_votes
+                || before != Some(layout.installed(&record));
             return context.print(match has_changed {
                 true => "This host has joined before, and is now up to date.",
                 false => "This host has joined before.\nNothing changed.",
