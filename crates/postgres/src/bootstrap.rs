@@ -137,6 +137,7 @@ impl Server {
             run = run.arg(format!("--{name}={value}"));
         }
         run.success(&until).await?;
+        self.flush_data(until.deadline).await?;
         self.restore_backups(until.deadline).await?;
         self.append_hba(bootstrap_pg_hba, until.deadline).await?;
         self.save_backups(until.deadline).await?;

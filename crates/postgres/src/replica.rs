@@ -104,8 +104,9 @@ impl Server {
                     let soon = Instant::now() + FILES_TIMEOUT;
                     // A method with `keep_data` has repaired any damage from an interrupted rewind.
                     self.mark_finished(Unfinished::Rewind, soon).await?;
-                    self.forget_places(soon).await?;
-                    self.restore_backups(soon).await?;
+                    // The marker also covers these files. Another copy would not cure an error in them.
+                    let restored = self.restore_backups(soon).await;
+                    self.forget_places(soon).await.and(restored)?;
                     // A backup may have another version than the source. The start reports missing programs.
                     let _ = self.select_programs_of_data(soon).await;
                     return Ok(method.name);
@@ -289,7 +290,8 @@ impl Server {
             self.wipe_data_directory(Instant::now() + CLEANUP_TIMEOUT)
                 .await?;
         }
-        result
+        result?;
+        self.flush_data(until.deadline).await
     }
 
     /// A password file for one command, next to the one for the walreceiver.

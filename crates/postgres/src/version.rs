@@ -2,8 +2,10 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::Instant;
 
+use crate::data::copy_marker;
+use crate::data::unfinished::Unfinished;
 use crate::process::command::Run;
-use crate::{Error, MAX_MAJOR, MIN_MAJOR, OperationLimit, Server};
+use crate::{Error, MAX_MAJOR, MIN_MAJOR, OperationLimit, Server, read_lossy};
 
 impl Server {
     /// Returns the major version of the installed binaries.
@@ -52,17 +54,8 @@ impl Server {
 
     /// Major version of the data directory (`PG_VERSION`), `None` when there is no cluster in it.
     pub async fn data_version(&self, deadline: Instant) -> Result<Option<u32>, Error> {
-        let path = self.settings().data_dir.join("PG_VERSION");
-        self.disk(
-            "reading PG_VERSION",
-            deadline,
-            move || match std::fs::read_to_string(&path) {
-                Ok(text) => supported(&text, path).map(Some),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-                Err(source) => Err(Error::file("read", path)(source)),
-            },
-        )
-        .await
+        self.in_data_dir("reading PG_VERSION", deadline, read_version)
+            .await
     }
 
     /// Checks that the agent can manage the server, and returns the `server_version_num` of the binaries. Fails if binaries are missing, a
@@ -99,6 +92,28 @@ impl Server {
             });
         }
         Ok(())
+    }
+}
+
+fn read_version(data_dir: &Path) -> Result<Option<u32>, Error> {
+    let path = data_dir.join("PG_VERSION");
+    // The programs of these operations sync only at their end, so a power cut may leave the file empty.
+    let is_unfinished = || {
+        copy_marker::is_incomplete(data_dir)
+            || Unfinished::Bootstrap.is_marked(data_dir)
+            || Unfinished::Rewind.is_marked(data_dir)
+    };
+    match read_lossy(&path) {
+        Ok(text) if parse_major(&text).is_some() => supported(&text, path).map(Some),
+        Ok(_) if is_unfinished() => Ok(None),
+        Ok(_) => Err(Error::BadFile {
+            path,
+            problem: "the file is damaged, and names no version. If another member has the data, move the data directory away, and this \
+                      member makes a new copy. Otherwise, write the major version of PostgreSQL into the file"
+                .into(),
+        }),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(Error::file("read", path)(source)),
     }
 }
 

@@ -261,6 +261,10 @@ pub(super) fn directories(data_dir: &Path, cluster: Option<&SystemIdentifier>) -
 pub(super) fn prepare(kept: &Path) -> io::Result<u64> {
     std::fs::create_dir_all(kept.join("archive_status"))?;
     sync(kept)?;
+    for parent in kept.ancestors().skip(1).take(2) {
+        // The agent may not be permitted to read the outer one.
+        let _ = sync(parent);
+    }
     Ok(free(kept)? / 2)
 }
 

@@ -16,6 +16,7 @@ use crate::config::pgpass;
 use crate::config::recovery::RecoveryTarget;
 use crate::config::recovery::{is_recovery_guc, parse_recovery_section, quote, standby_settings};
 use crate::config::replace_file::replace;
+use crate::data::directories::{exists, sync_parent};
 use crate::server::BootstrapFiles;
 use crate::settings::Settings;
 use crate::{Error, Server};
@@ -153,10 +154,8 @@ impl Server {
         self.disk("restoring configuration files", deadline, move || {
             for (file, backup) in backups(&settings) {
                 if !file.exists() && backup.exists() {
-                    std::fs::copy(&backup, &file).map_err(Error::file("write", &file))?;
-                    let mode = std::fs::Permissions::from_mode(mode_of(&settings, &file));
-                    std::fs::set_permissions(&file, mode)
-                        .map_err(Error::file("change the mode of", &file))?;
+                    let content = std::fs::read(&backup).map_err(Error::file("read", &backup))?;
+                    write_if_changed(&file, content, mode_of(&settings, &file))?;
                 }
             }
             let ident = settings.config_dir.join("pg_ident.conf");
@@ -449,6 +448,15 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
         }
         _ => Ok(()),
     }
+}
+
+/// Removes a marker that may be missing. If it returned after a power cut, it would condemn intact data.
+pub(crate) fn remove_durably(path: &Path) -> Result<(), Error> {
+    if exists(path)? {
+        remove(path)?;
+        sync_parent(path)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl Unfinished {
     }
 
     pub(crate) fn unmark(self, data_dir: &Path) -> Result<(), Error> {
-        files::remove(&self.marker(data_dir))
+        files::remove_durably(&self.marker(data_dir))
     }
 }
 

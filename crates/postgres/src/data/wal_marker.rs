@@ -81,7 +81,7 @@ impl Server {
         };
         let file = marker.file(&self.settings().data_dir);
         self.disk("removing a marker of the WAL", deadline, move || {
-            files::remove(&file)
+            files::remove_durably(&file)
         })
         .await
     }

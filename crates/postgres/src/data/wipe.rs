@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::data::copy_marker;
+use crate::data::directories::sync;
 use crate::data::unfinished::Unfinished;
 use crate::process::postmaster;
 use crate::{Error, Server};
@@ -49,6 +50,7 @@ impl Server {
             for tablespace in tablespaces(data_dir) {
                 for part in own_parts(data_dir, &tablespace) {
                     std::fs::remove_dir_all(&part).map_err(Error::file("remove", part))?;
+                    sync(&tablespace)?;
                 }
             }
             if let Some(wal) = linked(&data_dir.join("pg_wal")) {
@@ -229,7 +231,7 @@ fn own_parts(data_dir: &Path, tablespace: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Removes what is in a directory. Links are removed, not followed.
+/// Removes what is in a directory, durably: the marker may be on another disk. Links are removed, not followed.
 fn empty(directory: &Path) -> Result<(), Error> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -250,7 +252,7 @@ fn empty(directory: &Path) -> Result<(), Error> {
         };
         removed.map_err(Error::file("remove", path))?;
     }
-    Ok(())
+    sync(directory)
 }
 
 /// Renames a directory of a cluster whose bootstrap failed to `<dir>.failed`, or empties it if that is permitted and renaming is

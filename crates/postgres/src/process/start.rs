@@ -325,7 +325,7 @@ impl Server {
         if let Err(error) = self.save_backups(Instant::now() + PREPARE_TIMEOUT).await {
             tracing::warn!("the configuration files were not backed up: {error}");
         }
-        // The copy marker still exists if the previous agent exited right after the copy.
+        // The copy marker still exists if a method with `keep_data` has failed before it changed the data.
         if let Err(error) = self.forget_places(Instant::now() + PREPARE_TIMEOUT).await {
             tracing::warn!("{error}");
         }
