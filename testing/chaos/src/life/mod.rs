@@ -4,12 +4,15 @@
 //! result with the ledger, and with the [`forecast`] of `check`.
 
 mod forecast;
+mod interruption;
 mod operator;
 mod oracle;
+mod power;
 mod renewal;
 mod schedule;
 mod second_site;
 mod site_switch;
+mod snapshot;
 mod steps;
 
 use std::path::{Path, PathBuf};
@@ -23,6 +26,7 @@ use serde_json::Value;
 
 use self::oracle::Oracle;
 use self::schedule::{Plan, Step};
+use self::snapshot::Snapshot;
 use crate::log;
 
 /// Time between the commits of each client. It leaves the machine free for other clusters.
@@ -49,6 +53,9 @@ pub(crate) struct Options {
     /// Begin with the step `link`, which adds a second site
     #[arg(long)]
     two_sites: bool,
+    /// Run PostgreSQL with `fsync = off`. The schedule must then fail with lost rows, which shows that its power cuts are real
+    #[arg(long)]
+    no_fsync: bool,
 }
 
 /// A cluster in the course of its schedule.
@@ -62,6 +69,9 @@ struct Life {
     west: Vec<Node>,
     given_up: Vec<GivenUp>,
     newest_host: Host,
+    snapshot: Option<Snapshot>,
+    /// Chooses orders and delays within the steps. It does not choose the steps, so that a list of them repeats a seed.
+    dice: ChaCha8Rng,
     oracle: Oracle,
 }
 
@@ -104,7 +114,7 @@ async fn passes(options: &Options, executable: &Path, seed: u64) -> Result<bool>
         .unwrap_or(schedule::layout(&mut dice)?);
     let logs = format!("/var/tmp/primacy-life-{seed}-{}", std::process::id());
     log(&format!("seed {seed}: {layout}; the logs are in {logs}"));
-    let hosts = Hosts::new(executable, logs.as_ref()).await?;
+    let hosts = Hosts::with_disks(executable, logs.as_ref()).await?;
     let mut life = Life {
         clients: Clients::start(&hosts, WRITE_INTERVAL)?,
         hosts,
@@ -113,6 +123,8 @@ async fn passes(options: &Options, executable: &Path, seed: u64) -> Result<bool>
         west: Vec::new(),
         given_up: Vec::new(),
         newest_host: Host(layout.nodes.len().try_into()?),
+        snapshot: None,
+        dice: ChaCha8Rng::seed_from_u64(!seed),
         oracle: Oracle::new(),
     };
     let mut begun = Vec::new();
@@ -127,8 +139,8 @@ async fn passes(options: &Options, executable: &Path, seed: u64) -> Result<bool>
             let steps: Vec<_> = begun.iter().map(Step::to_string).collect();
             life.log(&format!(
                 "seed {seed} FAILED after {} steps: {error:#}\nThe logs are in {logs}. To repeat it:\n    \
-                 make chaos ARGS=\"life --executable {} --cluster '{layout}' --steps '{}'\"",
-                steps.len(), executable.display(), steps.join(" ")
+                 make chaos ARGS=\"life --executable {} --seed {seed} --cluster '{layout}' --steps '{}'{}\"",
+                steps.len(), executable.display(), steps.join(" "), if options.no_fsync { " --no-fsync" } else { "" }
             ));
             life.investigate().await;
         }
@@ -151,6 +163,9 @@ impl Life {
         }
         self.oracle.step_began = Instant::now();
         let mut calm = self.verify().await?;
+        if options.no_fsync {
+            self.turn_fsync_off(calm.roles.leader).await?;
+        }
         let mut link = options.two_sites.then_some("link".parse()?);
         let skipped = usize::from(options.two_sites);
         while let Some(step) = link.take().or_else(|| {

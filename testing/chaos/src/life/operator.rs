@@ -80,12 +80,12 @@ impl Life {
         output.success().map(drop)
     }
 
-    pub(super) async fn stop_service(&self, node: Node) -> Result<()> {
+    pub(super) async fn shut_down(&mut self, node: Node) -> Result<()> {
         self.hosts
             .run(node.host, &format!("systemctl stop {}", node.unit()))
             .await?
-            .success()
-            .map(drop)
+            .success()?;
+        self.hosts.halt(node.host).await
     }
 
     /// embedded-store.md, "Recover from quorum loss", and troubleshooting.md, "No leader".

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use primacy_testkit::Ledger;
 use primacy_testkit::hosts::{Host, Node, Roles, poll};
 use serde_json::Value;
 use tokio::time::sleep;
 
 use super::forecast::{Promise, findings, text};
+use super::steps::TEMPTATION_DELAY;
 use super::{Calm, Life, WRITE_INTERVAL};
 use crate::clock;
 use crate::verdicts::GRACE;
@@ -32,6 +33,8 @@ const ADVICE_DELAY: Duration = Duration::from_secs(20);
 const FLAW_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum time for which a host stays away: the `ttl` of `init`. `list` does not show the loss of a witness.
 const ABSENCE_DELAY: Duration = Duration::from_secs(10);
+/// Time after a boot in which a standby that accepts queries may not have replayed all of its WAL.
+const REPLAY_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) struct Oracle {
     pub(super) faults: Vec<String>,
@@ -46,6 +49,10 @@ pub(super) struct Oracle {
     excused_until: Option<Instant>,
     pub(super) excused_rows: usize,
     kept_promises: usize,
+    /// The hosts whose services have a reason to exit in this step.
+    pub(super) may_fail: Vec<Host>,
+    /// The lines about failed services that earlier steps have judged.
+    failures: BTreeSet<String>,
 }
 
 impl Oracle {
@@ -60,6 +67,8 @@ impl Oracle {
             excused_until: None,
             excused_rows: 0,
             kept_promises: 0,
+            may_fail: Vec::new(),
+            failures: BTreeSet::new(),
         }
     }
 
@@ -128,6 +137,7 @@ impl Life {
             self.complain(format!("{id}: {text}"));
         }
         self.verify_single_writer()?;
+        self.verify_services().await?;
         let (outage, text) = self.outage();
         match self.oracle.promise.take() {
             Some(promise) if outage > promise.outage + GRACE => self.complain(text),
@@ -137,6 +147,75 @@ impl Life {
             }
         }
         Ok(calm)
+    }
+
+    /// Reports panics and unexplained exits, which the restart of a service would hide.
+    async fn verify_services(&mut self) -> Result<()> {
+        let script = "cd /mnt; grep -anE 'panicked at|^systemd: ' */var/log/*.service.log || true";
+        let lines = self.hosts.run_on_workstation(script).await?.success()?;
+        let mut excused = Vec::from_iter(self.oracle.may_fail.drain(..).map(|it| it.to_string()));
+        for line in lines.lines() {
+            let host = line.split('/').next().unwrap_or_default().to_owned();
+            if self.oracle.failures.insert(line.into())
+                && (line.contains("panicked at") || !excused.contains(&host))
+            {
+                self.complain(line.into());
+                // One report is enough for a series of restarts.
+                excused.push(host);
+            }
+        }
+        Ok(())
+    }
+
+    /// Requires writes without `absent`, if a majority of `voters` runs, and a member with every acknowledged row.
+    pub(super) async fn verify_return_without(
+        &mut self,
+        absent: Node,
+        voters: &[Node],
+    ) -> Result<()> {
+        let present = Node::without(&self.nodes, &[absent]);
+        if 2 * Node::without(voters, &[absent]).len() <= voters.len() {
+            self.log(&format!(
+                "  the store has no majority without {}",
+                absent.host
+            ));
+        } else if self.has_complete_member(&present).await? {
+            self.log(&format!("  writes must return without {}", absent.host));
+            return self.verify_without(&[absent]).await;
+        } else {
+            self.log(&format!("  only {} has every commit", absent.host));
+        }
+        sleep(TEMPTATION_DELAY).await;
+        Ok(())
+    }
+
+    async fn has_complete_member(&self, present: &[Node]) -> Result<bool> {
+        let now = Instant::now();
+        poll("the members to show their rows", async || {
+            let mut verdict = Ok(false);
+            for member in Node::members(present) {
+                match self.clients.missing(member.host, now).await {
+                    Ok(missing) if missing.is_empty() => return Ok(true),
+                    Ok(_) if now.elapsed() > REPLAY_DELAY => {}
+                    Ok(_) => verdict = Err(anyhow!("{} may still replay", member.host)),
+                    Err(error) => verdict = Err(error),
+                }
+            }
+            verdict
+        })
+        .await
+    }
+
+    /// Describes the rows of a cluster that does not settle. Members that have lost commits refuse to lead.
+    async fn describe_rows(&self, present: &[Node]) -> String {
+        let (now, mut texts) = (Instant::now(), Vec::new());
+        for Node { host, .. } in Node::members(present) {
+            texts.push(match self.clients.missing(host, now).await {
+                Ok(missing) => format!("{host} lacks {} acknowledged rows", missing.len()),
+                Err(_) => format!("{host} shows no rows"),
+            });
+        }
+        texts.join(", ")
     }
 
     /// Records a fault after which the schedule can continue. It fails at its end.
@@ -162,8 +241,10 @@ impl Life {
         let roles = settled.await;
         if roles.is_err() {
             self.verify_single_writer()?;
+            let rows = self.describe_rows(present).await;
+            return roles.context(format!("{rows}; {}", self.outage().1));
         }
-        roles.with_context(|| self.outage().1)
+        roles
     }
 
     async fn calm(&self) -> Result<Calm> {

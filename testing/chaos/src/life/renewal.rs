@@ -43,7 +43,7 @@ impl Life {
         self.renew_nodes(inviter, &[lost]).await
     }
 
-    async fn renew_nodes(&self, inviter: Node, nodes: &[Node]) -> Result<()> {
+    pub(super) async fn renew_nodes(&self, inviter: Node, nodes: &[Node]) -> Result<()> {
         for node in nodes {
             let (role, ports): (_, &[_]) = match node.is_witness {
                 true => ("--witness", &[]),

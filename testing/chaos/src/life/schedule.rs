@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use anyhow::{Context, Error, Result};
-use primacy_testkit::hosts::{Host, Layout};
+use primacy_testkit::hosts::{Host, Layout, Resource};
 use rand::Rng;
 
 use crate::schedule::pick;
@@ -33,6 +33,16 @@ pub(super) enum Kind {
     Silence,
     /// All hosts lose their power, also the router's, and boot.
     Blackout,
+    /// The hosts shut down in turn, the target last, and boot.
+    Shutdown,
+    /// The disk of the running target is copied.
+    Snapshot,
+    /// The same, in the middle of a `Shutdown`.
+    ColdSnapshot,
+    /// The host that has a snapshot loses its power, and boots from the snapshot.
+    RollBack,
+    /// The power fails in the middle of this work.
+    Cut(Work),
     /// All voters except the target are lost and given up. The target runs `store recover`.
     Recover,
     /// The hosts that were given up first boot with their files.
@@ -55,6 +65,20 @@ pub(super) enum Kind {
     SwitchLoseTarget,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    Join,
+    Forget,
+    Switchover,
+    Failover,
+    Stop,
+    Boot,
+    Renewal,
+    Copy,
+    Salvage,
+    Rewind,
+}
+
 /// Each kind with its name and its weight. Kinds that are seldom possible weigh more.
 const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Join, "join", 2),
@@ -68,25 +92,84 @@ const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Lose, "lose", 2),
     (Kind::LoseZone, "lose-zone", 4),
     (Kind::Silence, "silence", 3),
-    (Kind::Blackout, "blackout", 2),
+    (Kind::Blackout, "blackout", 6),
+    (Kind::Shutdown, "shutdown", 6),
+    (Kind::Snapshot, "snapshot", 3),
+    (Kind::ColdSnapshot, "cold-snapshot", 3),
+    (Kind::RollBack, "roll-back", 50),
+    (Kind::Cut(Work::Join), "cut-join", 3),
+    (Kind::Cut(Work::Forget), "cut-forget", 6),
+    (Kind::Cut(Work::Switchover), "cut-switchover", 6),
+    (Kind::Cut(Work::Failover), "cut-failover", 5),
+    (Kind::Cut(Work::Stop), "cut-stop", 3),
+    (Kind::Cut(Work::Boot), "cut-boot", 2),
+    (Kind::Cut(Work::Renewal), "cut-renewal", 2),
+    (Kind::Cut(Work::Copy), "cut-copy", 5),
+    (Kind::Cut(Work::Salvage), "cut-salvage", 6),
+    (Kind::Cut(Work::Rewind), "cut-rewind", 6),
     (Kind::Recover, "recover", 3),
-    (Kind::Return, "return", 16),
+    (Kind::Return, "return", 32),
     (Kind::Renew, "renew", 1),
     (Kind::RenewLose, "renew-lose", 2),
     // Only `--two-sites` adds it, because two cores bear no other schedule beside two sites.
     (Kind::Link, "link", 0),
-    (Kind::CutLink, "cut-link", 3),
-    (Kind::LoseWestLeader, "lose-west-leader", 4),
-    (Kind::StartAlone, "start-alone", 2),
-    (Kind::LoseSite, "lose-site", 4),
-    (Kind::SwitchSites, "switch-sites", 2),
-    (Kind::KillSwitch, "kill-switch", 3),
-    (Kind::SwitchLoseSource, "switch-lose-source", 4),
-    (Kind::SwitchLoseTarget, "switch-lose-target", 4),
+    (Kind::CutLink, "cut-link", 6),
+    (Kind::LoseWestLeader, "lose-west-leader", 8),
+    (Kind::StartAlone, "start-alone", 4),
+    (Kind::LoseSite, "lose-site", 8),
+    (Kind::SwitchSites, "switch-sites", 4),
+    (Kind::KillSwitch, "kill-switch", 6),
+    (Kind::SwitchLoseSource, "switch-lose-source", 8),
+    (Kind::SwitchLoseTarget, "switch-lose-target", 8),
 ];
 
-/// The words with which `switchover-site` announces its steps.
-const MOMENTS: [&str; 3] = ["checkpoint", "demoting", "promoting"];
+/// How a step runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Variant {
+    Plain,
+    /// The hosts boot seconds apart.
+    Staggered,
+    /// The target boots when the cluster has settled without it.
+    Missing,
+    /// Another host than the target does.
+    OtherMissing,
+    /// The target, and some of the other hosts that boot, get this resource late.
+    Late(Resource),
+    /// The cut hits all hosts.
+    All,
+    /// A switch of sites is interrupted when `switchover-site` prints this word.
+    At(&'static str),
+}
+
+impl Kind {
+    /// Returns the variants with their names and weights. The first is the default.
+    fn variants(self) -> &'static [(Variant, &'static str, usize)] {
+        use Variant::*;
+        match self {
+            Kind::Blackout | Kind::Shutdown => &[
+                (Plain, "prompt", 1),
+                (Staggered, "staggered", 2),
+                (Missing, "missing", 3),
+                (OtherMissing, "other-missing", 1),
+                (Late(Resource::Volume), "late-disk", 2),
+                (Late(Resource::Address), "late-address", 2),
+            ],
+            Kind::Crash => &[
+                (Plain, "prompt", 2),
+                (Late(Resource::Volume), "late-disk", 1),
+                (Late(Resource::Address), "late-address", 1),
+            ],
+            Kind::RollBack => &[(Plain, "prompt", 1), (Late(Resource::Link), "late-link", 1)],
+            Kind::Cut(_) => &[(Plain, "one", 1), (All, "all", 1)],
+            Kind::KillSwitch | Kind::SwitchLoseSource | Kind::SwitchLoseTarget => &[
+                (At("demoting"), "demoting", 1),
+                (At("checkpoint"), "checkpoint", 1),
+                (At("promoting"), "promoting", 1),
+            ],
+            _ => &[(Plain, "plain", 1)],
+        }
+    }
+}
 
 /// A role repeats a step better than a host does, because timing decides which member is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,13 +192,18 @@ const ROLES: &[(Target, &str, usize)] = &[
     (Target::Witness, "witness", 1),
 ];
 
-/// As text, `lose:sync`, `lose:pg2`, or `kill-switch@promoting`. The defaults are `leader` and `demoting`.
+/// As text, `lose:sync`, `lose:pg2`, or `blackout:sync@missing`. The default target is `leader`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) kind: Kind,
     pub(super) target: Target,
-    /// When a switch of sites is interrupted.
-    pub(super) moment: &'static str,
+    pub(super) variant: Variant,
+}
+
+impl Step {
+    pub(super) fn variant_name(self) -> &'static str {
+        name(self.kind.variants(), self.variant)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -134,10 +222,13 @@ impl Plan {
         match self {
             Plan::Listed(steps) => steps.get(done.len()).copied(),
             Plan::Random(length) if done.len() >= *length => None,
-            Plan::Random(_) => std::iter::repeat_with(|| Step {
-                kind: draw(KINDS, dice),
-                target: draw(ROLES, dice),
-                moment: pick(dice, &MOMENTS),
+            Plan::Random(_) => std::iter::repeat_with(|| {
+                let kind = draw(KINDS, dice);
+                Step {
+                    kind,
+                    target: draw(ROLES, dice),
+                    variant: draw(kind.variants(), dice),
+                }
             })
             .find(|it| is_possible(*it)),
         }
@@ -198,45 +289,36 @@ impl FromStr for Step {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (text, word) = text.split_once('@').unwrap_or((text, "demoting"));
-        let moment = MOMENTS.into_iter().find(|it| *it == word);
+        let (text, variant) = text.split_once('@').unwrap_or((text, ""));
         let (kind, target) = text.split_once(':').unwrap_or((text, "leader"));
         let target = match target.strip_prefix("pg") {
             Some(number) => Target::Host(Host(number.parse()?)),
             None => named(ROLES, target)?,
         };
+        let kind = named(KINDS, kind)?;
+        let variant = match variant {
+            "" => kind.variants()[0].0,
+            name => named(kind.variants(), name)?,
+        };
         Ok(Step {
-            kind: named(KINDS, kind)?,
+            kind,
             target,
-            moment: moment.with_context(|| format!("{word} is none of {}", MOMENTS.join(", ")))?,
+            variant,
         })
     }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use Kind::*;
         f.write_str(name(KINDS, self.kind))?;
         match self.target {
-            _ if matches!(self.kind, KillSwitch | SwitchLoseSource | SwitchLoseTarget) => {
-                write!(f, "@{}", self.moment)
-            }
-            Target::Leader
-                if matches!(
-                    self.kind,
-                    Blackout
-                        | Return
-                        | CutLink
-                        | LoseWestLeader
-                        | StartAlone
-                        | LoseSite
-                        | SwitchSites
-                ) =>
-            {
-                Ok(())
-            }
-            Target::Host(host) => write!(f, ":{host}"),
-            role => write!(f, ":{}", name(ROLES, role)),
+            Target::Leader => {}
+            Target::Host(host) => write!(f, ":{host}")?,
+            role => write!(f, ":{}", name(ROLES, role))?,
+        }
+        match self.variant {
+            Variant::Plain => Ok(()),
+            _ => write!(f, "@{}", self.variant_name()),
         }
     }
 }

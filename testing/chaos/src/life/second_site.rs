@@ -32,10 +32,9 @@ impl Life {
         });
         self.west = vec![first, second, witness];
         let (inviter, host) = (inviter.host, first.host);
-        self.hosts.boot(&[host]).await?;
+        self.hosts.install(host).await?;
         let script = format!(
-            "ssh {host} 'apt install -y ./primacy_*.deb'\n\
-             ssh {inviter} primacy invite --standby-cluster west --address {} | ssh {host} primacy join",
+            "ssh {inviter} primacy invite --standby-cluster west --address {} | ssh {host} primacy join",
             host.address()
         );
         self.hosts.run_on_workstation(&script).await?.success()?;

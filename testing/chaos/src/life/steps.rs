@@ -7,13 +7,13 @@ use primacy_testkit::hosts::{Host, Node};
 use tokio::time::sleep;
 
 use super::forecast::Promise;
-use super::schedule::{Kind, Step, Target};
+use super::schedule::{Kind, Step, Target, Work};
 use super::{Calm, GivenUp, Life};
 
 /// No member joins a cluster of this size. Hosts that return may exceed it by one.
 const MAX_HOSTS: usize = 5;
 /// Time in which a host that must not lead gets the chance to: the `ttl` of `init` three times. No event marks its end.
-const TEMPTATION_DELAY: Duration = Duration::from_secs(30);
+pub(super) const TEMPTATION_DELAY: Duration = Duration::from_secs(30);
 
 impl Life {
     /// Returns the step's target, or `None` if the step is not possible now.
@@ -34,12 +34,15 @@ impl Life {
         // The steps of two sites have no target of their own.
         let has_west = node == leader && !self.west.is_empty();
         let is_possible = match step.kind {
-            Kind::Join => is_member && self.nodes.len() < MAX_HOSTS,
+            Kind::Join | Kind::Cut(Work::Join) => is_member && self.nodes.len() < MAX_HOSTS,
             Kind::Return => {
                 node == leader
                     && self.given_up.first()?.nodes.len() + self.nodes.len() <= MAX_HOSTS + 1
             }
-            Kind::Blackout => node == leader,
+            Kind::Blackout
+            | Kind::Shutdown
+            | Kind::Cut(Work::Boot | Work::Stop | Work::Renewal) => true,
+            Kind::Snapshot | Kind::ColdSnapshot => self.snapshot.is_none(),
             Kind::Renew => is_member,
             Kind::Link => is_member && self.west.is_empty(),
             Kind::CutLink
@@ -54,7 +57,14 @@ impl Life {
             Kind::SwitchLoseTarget => has_west,
             Kind::Remove => is_member && members().count() > 2,
             Kind::Replace | Kind::Inherit => is_member,
-            Kind::Switchover => is_member && node != leader,
+            Kind::Switchover | Kind::Cut(Work::Switchover | Work::Copy) => {
+                is_member && node != leader
+            }
+            Kind::Cut(Work::Forget) => is_member && node != leader && members().count() > 2,
+            Kind::Cut(Work::Failover | Work::Salvage | Work::Rewind) => {
+                node == leader && calm.report["failover"]["works"] == true
+            }
+            Kind::RollBack => node == leader && self.can_roll_back(step.variant, calm),
             Kind::LoseZone => members().any(|it| it.zone != node.zone),
             Kind::Recover => is_member && calm.voters != [node],
             Kind::Reboot | Kind::Stop | Kind::Crash | Kind::Lose | Kind::Silence => true,
@@ -72,7 +82,7 @@ impl Life {
             Kind::Remove => {
                 self.expect(Some(Promise::PLANNED));
                 self.remove_member(node, calm.roles).await?;
-                self.hosts.cut_power(host).await?;
+                self.hosts.halt(node.host).await?;
                 self.hosts.discard(node.host).await?;
             }
             Kind::Replace => self.replace(node, None, calm).await?,
@@ -83,8 +93,7 @@ impl Life {
             }
             Kind::Reboot | Kind::Stop => {
                 self.expect(Some(Promise::PLANNED));
-                self.stop_service(node).await?;
-                self.hosts.cut_power(host).await?;
+                self.shut_down(node).await?;
                 if kind == Kind::Stop {
                     self.verify_without(&[node]).await?;
                 }
@@ -97,7 +106,7 @@ impl Life {
                     ..it
                 }));
                 self.hosts.cut_power(host).await?;
-                self.hosts.boot(host).await?;
+                self.boot(host, node, step.variant).await?;
             }
             Kind::Lose => self.lose(&[node], calm.loss_of_host(node)?).await?,
             Kind::LoseZone => {
@@ -115,10 +124,21 @@ impl Life {
                 self.hosts.connect(host).await?;
             }
             Kind::Blackout => {
-                let all = [vec![Host::APP], Node::hosts(&self.nodes)].concat();
-                self.hosts.cut_power(&all).await?;
-                self.hosts.boot(&all).await?;
+                self.hosts.cut_power(&self.all_hosts()).await?;
+                self.boot_all(node, step.variant, &calm.voters).await?;
             }
+            Kind::Shutdown => {
+                let voters = self.shut_down_all(node, calm).await?;
+                self.boot_all(node, step.variant, &voters).await?;
+            }
+            Kind::Snapshot => self.take_snapshot(node, &calm.voters).await?,
+            Kind::ColdSnapshot => {
+                let voters = self.shut_down_all(node, calm).await?;
+                self.take_snapshot(node, &voters).await?;
+                self.boot_all(node, step.variant, &voters).await?;
+            }
+            Kind::RollBack => self.roll_back(step.variant).await?,
+            Kind::Cut(work) => self.cut_within(work, node, step.variant, calm).await?,
             Kind::Recover => {
                 let lost = Node::without(&calm.voters, &[node]);
                 self.give_up(&lost, vec![node]).await?;
@@ -137,13 +157,14 @@ impl Life {
             Kind::StartAlone => self.start_alone().await?,
             Kind::LoseSite => self.lose_site(calm).await?,
             Kind::SwitchSites => self.switch_sites().await?,
-            Kind::KillSwitch => self.kill_switch(step.moment).await?,
-            Kind::SwitchLoseSource => self.lose_in_switch(node, step.moment, calm).await?,
+            Kind::KillSwitch => self.kill_switch(step.variant_name()).await?,
+            Kind::SwitchLoseSource => self.lose_in_switch(node, step.variant_name(), calm).await?,
             Kind::SwitchLoseTarget => {
                 let lost = self.standby_leader(&self.west).await?;
-                self.lose_in_switch(lost, step.moment, calm).await?;
+                self.lose_in_switch(lost, step.variant_name(), calm).await?;
             }
         }
+        self.discard_stale_snapshot();
         self.discard_strangers().await
     }
 
@@ -204,6 +225,7 @@ impl Life {
                 continue;
             }
             // Its successor has its name, so it must stay out until the operator notices it.
+            self.oracle.may_fail.push(node.host);
             sleep(TEMPTATION_DELAY).await;
             self.hosts.cut_power(&[node.host]).await?;
             self.hosts.discard(node.host).await?;

@@ -4,6 +4,7 @@
 
 mod clients;
 mod layout;
+mod power;
 mod quickstart;
 mod status;
 
@@ -20,6 +21,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 
 pub use self::clients::Clients;
 pub use self::layout::{Layout, Node, Origin};
+pub use self::power::Resource;
 pub use self::status::{Roles, poll};
 use crate::{account, client};
 
@@ -140,6 +142,15 @@ pub struct Hosts {
 impl Hosts {
     /// Prepares hosts whose package has `executable`. The directory `logs` gets all commands with their output.
     pub async fn new(executable: &Path, logs: &Path) -> Result<Self> {
+        Self::serve(executable, logs, &[]).await
+    }
+
+    /// Like [`Hosts::new`], but a power cut loses all that a host has not written to its disk.
+    pub async fn with_disks(executable: &Path, logs: &Path) -> Result<Self> {
+        Self::serve(executable, logs, &["--disks"]).await
+    }
+
+    async fn serve(executable: &Path, logs: &Path, options: &[&str]) -> Result<Self> {
         ensure!(account::is_root(), "hosts in namespaces need root");
         ensure!(
             executable.is_file(),
@@ -151,7 +162,10 @@ impl Hosts {
             env!("CARGO_MANIFEST_DIR"),
             "/../../scripts/manual.py"
         ));
-        command.args(["--serve", "--executable"]).arg(executable);
+        command
+            .args(["--serve", "--executable"])
+            .arg(executable)
+            .args(options);
         let mut script = Dialog::start(command)?;
         script.request("").await.context("scripts/manual.py")?;
         let outer = script.process.id().context("scripts/manual.py has ended")?;
@@ -189,10 +203,20 @@ impl Hosts {
 
     /// Turns the hosts on, which start their enabled services.
     pub async fn boot(&mut self, hosts: &[Host]) -> Result<()> {
+        self.turn_on(hosts).await?;
+        self.start_services(hosts).await
+    }
+
+    /// The first half of a boot.
+    pub async fn turn_on(&mut self, hosts: &[Host]) -> Result<()> {
         for host in hosts {
             self.request("boot", &[host.to_string(), host.address()])
                 .await?;
         }
+        Ok(())
+    }
+
+    pub async fn start_services(&self, hosts: &[Host]) -> Result<()> {
         for host in hosts {
             self.run(*host, "systemctl default").await?.success()?;
         }
@@ -211,12 +235,6 @@ impl Hosts {
 
     pub async fn connect(&mut self, hosts: &[Host]) -> Result<()> {
         self.request("connect", hosts).await
-    }
-
-    /// Frees the memory of a host that is off for good. Its logs stay.
-    pub async fn discard(&self, host: Host) -> Result<()> {
-        let script = format!("rm -rf /mnt/{host}/var/lib/postgresql/*/*/{{base,pg_wal}}");
-        self.run_on_workstation(&script).await?.success().map(drop)
     }
 
     /// Runs shell commands as root.
@@ -252,7 +270,7 @@ impl Hosts {
     /// Copies the logs, journals, settings, and files of the store from each host to the directory of the logs.
     pub async fn keep_logs(&self) -> Result<()> {
         let script = r#"cd /mnt; shopt -s nullglob
-            for file in */var/log/{.,*}/*.log */etc/primacy/*.yml */var/lib/postgresql/*/{*.journal,{.,*}/*.raft*}; do
+            for file in */var/log/{.,*}/*.log */etc/primacy/*.yml */{volume,var/lib/postgresql}/*/{*.journal,{.,*}/*.raft*}; do
                 [[ ! -f $file ]] || install -D -m 600 -t "$0/${file%%/*}" "$file"
             done"#;
         let mut shell = self.workstation.command("bash");

@@ -29,7 +29,7 @@ impl Hosts {
             ),
         };
         let script = format!(
-            "echo '{REPOSITORY}' > /etc/pgbackrest.conf\n{create}\n\
+            "echo '{REPOSITORY}' > /etc/pgbackrest.conf\nsync /etc/pgbackrest.conf\n{create}\n\
              runuser -u postgres -- psql -c \"CREATE USER app PASSWORD 'secret'; {CREATE_TABLE}; GRANT ALL ON ledger TO app\""
         );
         self.run(first.host, &script).await?.success()?;
@@ -45,12 +45,23 @@ impl Hosts {
 
     /// Adds a new host with an invitation of `inviter`.
     pub async fn join(&mut self, inviter: Host, node: Node, origin: Origin) -> Result<()> {
+        let script = self.prepare_join(inviter, node, origin).await?;
+        self.run_on_workstation(&script).await?.success().map(drop)
+    }
+
+    /// Installs a new host, and returns the workstation's command that lets it join.
+    pub async fn prepare_join(
+        &mut self,
+        inviter: Host,
+        node: Node,
+        origin: Origin,
+    ) -> Result<String> {
         self.install(node.host).await?;
         if origin == Origin::Adoption && !node.is_witness {
             // `join` asks for the move.
             let major = major_version(&postgresql_bin_dir()?)?;
             let script = format!(
-                "{}\nmv /var/lib/postgresql/{major}/main /tmp",
+                "{}\nmv /var/lib/postgresql/{major}/main /tmp\nsync -f /etc",
                 debian_server(major)
             );
             self.run(node.host, &script).await?.success()?;
@@ -60,24 +71,28 @@ impl Hosts {
             options += &format!(" --name {}", node.name);
         }
         let role = if node.is_witness { " --witness" } else { "" };
-        self.invite(inviter, node.host, role, &options).await
+        Ok(join_command(inviter, node.host, role, &options))
     }
 
     pub async fn install(&mut self, host: Host) -> Result<()> {
         self.boot(&[host]).await?;
-        self.run(host, "apt install -y ./primacy_*.deb")
+        self.run(host, "apt install -y ./primacy_*.deb\nsync -f /etc")
             .await?
             .success()
             .map(drop)
     }
 
     pub async fn invite(&self, inviter: Host, host: Host, role: &str, options: &str) -> Result<()> {
-        let address = host.address();
-        let script = format!(
-            "ssh {inviter} primacy invite --address {address}{role} | ssh {host} primacy join{options}"
-        );
+        let script = join_command(inviter, host, role, options);
         self.run_on_workstation(&script).await?.success().map(drop)
     }
+}
+
+fn join_command(inviter: Host, host: Host, role: &str, options: &str) -> String {
+    let address = host.address();
+    format!(
+        "ssh {inviter} primacy invite --address {address}{role} | ssh {host} primacy join{options}"
+    )
 }
 
 fn site(node: Node) -> String {
@@ -90,6 +105,6 @@ fn site(node: Node) -> String {
 fn debian_server(major: u32) -> String {
     format!(
         "pg_createcluster {major} main --locale C.UTF-8 -o 'listen_addresses=*' > /dev/null\n\
-         echo 'host all app 10.0.0.0/24 scram-sha-256' >> /etc/postgresql/{major}/main/pg_hba.conf"
+         echo 'host all app 10.0.0.0/24 scram-sha-256' >> /etc/postgresql/{major}/main/pg_hba.conf\nsync -f /etc"
     )
 }
