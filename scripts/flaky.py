@@ -1,4 +1,4 @@
-"""Gives a failed test of a later stage of CI one more run, unless it has shown a fault that no busy machine explains."""
+"""Gives a test of a later stage of CI one more run if its set-up has failed. Any other failure may be a fault of the product."""
 
 import os
 import re
@@ -10,14 +10,9 @@ MAX_FLAKY = 2
 # Names a file that lists the flaky tests of all stages, which then share the limit.
 RECORD = "PRIMACY_TEST_FLAKY"
 
-# The errors of testing/testkit, tests/manual/functions.sh, and some scenarios.
-FATAL = {
-    "a lost commit": r"\d+ acknowledged (commits|rows) are missing|got the answer \w+, and has \d+ rows|has the wrong number of rows"
-    r"|leads, which was not synchronous",
-    "two writers": r"both acknowledged commits on timeline|acknowledged a commit .* after the new one|two primaries for",
-    "a wrong restore": r"too late or discarded:|FAILED: no '.*' from: .*count\(\*\).*\n\d+$",
-    "a panic": r"panicked at (?!tests/)|had an internal error",
-}
+# Printed by testing/testkit, scripts/manual.py, and scripts/test-patroni.py, only before a scenario has begun.
+SET_UP_FAILED = "the set-up failed"
+PANIC = r"panicked at|had an internal error"
 
 
 @dataclass(frozen=True)
@@ -37,10 +32,12 @@ class Failure:
 def are_flaky(failures: list[Failure]) -> bool:
     """Returns whether the stage passes in spite of these failures."""
     for failure in failures:
-        for kind, pattern in FATAL.items():
-            if found := re.search(pattern, failure.output, re.MULTILINE):
-                print(f"FATAL {failure.name} shows {kind}, so no test runs again: {found[0]}")
-                return False
+        if not re.search(f"^(Error|FAILED): {SET_UP_FAILED}", failure.output, re.MULTILINE):
+            print(f"FATAL {failure.name} has failed after its set-up, so no test runs again")
+            return False
+        if re.search(PANIC, failure.output):
+            print(f"FATAL {failure.name} shows a panic, so no test runs again")
+            return False
     record = Path(os.environ.get(RECORD, os.devnull))
     names = record.read_text().splitlines() + [failure.name for failure in failures]
     if len(names) > MAX_FLAKY:

@@ -14,6 +14,7 @@ Each host is a set of namespaces on this machine: pg1, pg2, and pg3 at 10.0.0.11
     ```sh former            on the host that was the leader when the last block marked `leader` ran
     ```sh leader off        the commands turn the host off
     ```sh pg1 until         again and again, until the output is as printed
+    ```sh pg1 setup         at the start of a test: the commands only create the cluster, so CI may repeat a failure
     ```follow PAGE#ANCHOR   in a test: the blocks of that page or section
 
 A following block marked `text` is the expected output. Numbers, the order of lines, and which host has which role may differ. Packages
@@ -39,6 +40,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from flaky import SET_UP_FAILED
 from manual_disk import Disk
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -100,6 +102,7 @@ class Hosts:
         self.tools = WORK / "tools"
         self.installed = self.tools / "package"
         self.former = None
+        self.is_in_set_up = True
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", WORK], check=True)
         self.installed.mkdir(parents=True)
         self.package(executable, patroni)
@@ -312,6 +315,7 @@ def follow(page, hosts):
 
 def perform(hosts, host, marks, commands, expected):
     print(f"--- on {host}:\n{commands}", end="", flush=True)
+    hosts.is_in_set_up &= "setup" in marks
     started = time.monotonic()
     while True:
         result = hosts.execute(host, commands)
@@ -324,6 +328,8 @@ def perform(hosts, host, marks, commands, expected):
     if not right:
         for log in sorted(WORK.glob("*/var/log/*.service.log")):
             print(f"--- {log}:", *log.read_text(errors="replace").splitlines()[-60:], sep="\n")
+        if hosts.is_in_set_up:
+            print(f"FAILED: {SET_UP_FAILED}", flush=True)
         sys.exit(f"FAILED with status {result.returncode}; the page has:\n{expected}")
 
 

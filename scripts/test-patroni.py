@@ -46,6 +46,7 @@ class Result:
     outcome: Outcome
     scenario: str
     detail: str = ""
+    has_failed_at_start: bool = False
 
 
 @dataclass(frozen=True)
@@ -55,21 +56,24 @@ class Run:
     environment: dict[str, str]
     # Feature, then scenario, then the steps that fail on purpose.
     expected: dict[str, dict[str, list[str]]]
+    # The same for the steps that may fail or pass.
+    races: dict[str, dict[str, list[str]]]
 
 
 def output_of(script: str, *arguments: str) -> Path:
     return Path(subprocess.check_output([SCRIPTS / script, *arguments], text=True).strip())
 
 
-def judge(scenario: dict[str, Any], expected_steps: list[str]) -> Result:
+def judge(scenario: dict[str, Any], expected_steps: list[str], races: list[str]) -> Result:
     """Compares a scenario of behave's report with the steps that fail on purpose."""
     name = scenario["name"]
     failed = [step for step in scenario["steps"] if step.get("result", {}).get("status") in ("failed", "undefined")]
     for step in failed:
-        if step["name"] not in expected_steps:
+        if step["name"] not in expected_steps + races:
             message = step["result"].get("error_message", "")
             lines = message if isinstance(message, list) else [message]
-            return Result(Outcome.FAILED, name, "\n      ".join([f"{step['location']}: {step['name']}", *lines[-3:]]))
+            detail = "\n      ".join([f"{step['location']}: {step['name']}", *lines[-3:]])
+            return Result(Outcome.FAILED, name, detail, has_failed_at_start=step is scenario["steps"][0])
     if failed:
         return Result(Outcome.EXPECTED, name)
     if scenario["status"] == "skipped":
@@ -94,9 +98,9 @@ def prepare(run: Run, feature: str) -> Path:
 
 
 def behave(run: Run, feature: str, directory: Path) -> list[Result]:
-    expected = run.expected.get(feature, {})
+    expected, races = run.expected.get(feature, {}), run.races.get(feature, {})
     command: list[str | Path] = [SCRIPTS / "patroni-feature.sh", run.suite / "venv/bin/python"]
-    command += ["-c", BEHAVE.format(continues=bool(expected)), f"features/{feature}.feature"]
+    command += ["-c", BEHAVE.format(continues=bool(expected or races)), f"features/{feature}.feature"]
     command += ["--format=json", "--outfile=report.json", "--format=plain", "--no-capture", "--no-logcapture"]
     environment = run.environment | {
         "PATH": f"{directory}/bin:{run.environment['PATH']}",
@@ -111,11 +115,11 @@ def behave(run: Run, feature: str, directory: Path) -> list[Result]:
         [report] = json.loads((directory / "report.json").read_text())
     except (subprocess.TimeoutExpired, OSError, ValueError) as error:
         return [Result(Outcome.FAILED, "the whole feature", f"behave wrote no report: {error}")]
-    results = [judge(scenario, expected.get(scenario["name"], [])) for scenario in report["elements"]]
+    results = [judge(it, expected.get(it["name"], []), races.get(it["name"], [])) for it in report["elements"]]
     is_explained = any(result.outcome in (Outcome.FAILED, Outcome.EXPECTED) for result in results)
     if "HOOK-ERROR" in (directory / "behave.log").read_text(errors="replace") or (status != 0 and not is_explained):
         results.append(Result(Outcome.FAILED, "setup or cleanup", "see behave.log"))
-    for name in expected.keys() - {result.scenario for result in results}:
+    for name in (expected | races).keys() - {result.scenario for result in results}:
         results.append(Result(Outcome.FAILED, name, f"{EXPECTED_FAILURES} lists it, but the suite has no such scenario"))
     return results
 
@@ -150,6 +154,9 @@ def failure(run: Run, feature: str, results: list[Result]) -> flaky.Failure:
         return not has_failed(test(run, feature))
 
     errors = [f"FAILED: {result.scenario}: {result.detail}" for result in results if result.outcome is Outcome.FAILED]
+    # The first step of a feature starts its first member.
+    if results[0].has_failed_at_start:
+        errors.insert(0, f"FAILED: {flaky.SET_UP_FAILED}")
     logs = [log.read_text(errors="replace") for log in (run.directory / feature).glob("features/output/**/patroni*.log")]
     return flaky.Failure(feature, "\n".join(errors + logs), rerun)
 
@@ -165,9 +172,9 @@ def suite_environment(store: str, is_slow: bool) -> dict[str, str]:
     return {"PATH": ":".join(path), "LC_ALL": "C.UTF-8", "USER": "postgres", "DCS": store} | ({"BUILD_NUMBER": "1"} if is_slow else {})
 
 
-def expected_failures() -> dict[str, dict[str, list[str]]]:
+def listed_steps(kind: str) -> dict[str, dict[str, list[str]]]:
     expected: dict[str, dict[str, list[str]]] = {}
-    for entry in tomllib.loads(EXPECTED_FAILURES.read_text()).get("failure", []):
+    for entry in tomllib.loads(EXPECTED_FAILURES.read_text()).get(kind, []):
         expected.setdefault(entry["feature"], {}).setdefault(entry["scenario"], []).append(entry["step"])
     return expected
 
@@ -193,7 +200,8 @@ def main() -> int:
         parser.error(f"the suite has no feature {', '.join(sorted(unknown))}: choose from {', '.join(sorted(known))}")
 
     environment = suite_environment(arguments.store, arguments.slow)
-    run = Run(suite, Path(tempfile.mkdtemp(prefix="primacy-patroni-", dir="/var/tmp")), environment, expected_failures())
+    directory = Path(tempfile.mkdtemp(prefix="primacy-patroni-", dir="/var/tmp"))
+    run = Run(suite, directory, environment, listed_steps("failure"), listed_steps("race"))
     run.directory.chmod(0o755)
     shutil.copyfile(arguments.executable, run.directory / "primacy")
     (run.directory / "primacy").chmod(0o755)

@@ -493,6 +493,11 @@ impl ClusterBuilder {
 
     /// Starts everything, waits until all members stream, and creates the ledger's table.
     pub async fn start(self) -> Result<TestCluster> {
+        // scripts/flaky.py permits a second run only after this error.
+        self.set_up().await.context("the set-up failed")
+    }
+
+    async fn set_up(self) -> Result<TestCluster> {
         let failover = self.failover;
         let mut cluster = self.prepare().await?;
         cluster.start_all()?;
