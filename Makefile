@@ -71,7 +71,7 @@ test-deb:
 	@scripts/setup.sh tests deb debootstrap
 	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
 	    $$as_root scripts/test-deb.sh "$$package"; $$as_root scripts/test-deb-replace.sh "$$package"; \
-	    $$as_root scripts/test-deb-reboot.sh "$$package"
+	    $$as_root scripts/test-deb-reboot.sh "$$package"; $$as_root scripts/test-deb-late.sh "$$package"
 
 test-ansible:
 	@scripts/setup.sh tests deb debootstrap ansible

@@ -94,13 +94,17 @@ start_network() {
 }
 # power_on HOST NUMBER: boots a host at 10.0.0.NUMBER, which has two digits. Its network exists before its services start.
 power_on() {
+    begin_boot "$1" "$2" "ip address add 10.0.0.$2/24 dev eth0"
+    wait_for 90 "$1 to boot" on "$1" systemctl is-active multi-user.target
+}
+# begin_boot HOST NUMBER COMMAND: connects a host, which runs the command and then systemd.
+begin_boot() {
     local link=link$((++links))
     use_machine "$1"
-    boot sh -ec "until ip link set eth0 up; do sleep 0.1; done; ip address add 10.0.0.$2/24 dev eth0; exec /lib/systemd/systemd"
+    boot sh -ec "until ip link set eth0 up; do sleep 0.1; done; $3; exec /lib/systemd/systemd"
     ip link add eth0 address "02:00:00:00:00:$2" netns "$machine" type veth peer "$link" netns "$(< "$work/switch/pid")"
     on switch ip link set "$link" master lan up
     echo "$link" > "$work/$1/link"
-    wait_for 90 "$1 to boot" on "$1" systemctl is-active multi-user.target
 }
 # power_off HOST SIGNAL: RTMIN+4 is systemd's clean shutdown, and KILL a power cut.
 power_off() {
