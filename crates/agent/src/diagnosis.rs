@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_dcs::Majority;
-use primacy_ha::{Event, Job, JobReport, Machine, Moment, RenewalResult};
-use primacy_model::{ControlState, Problem, ProblemKind, State};
+use primacy_ha::{Event, Job, JobProgress, JobReport, Machine, Moment, RenewalResult};
+use primacy_model::{ControlState, PostmasterIdentity, Problem, ProblemKind, State};
 use primacy_postgres::Survey;
 use tokio::time::Instant;
 
@@ -71,6 +71,10 @@ pub struct Failures {
     pub copy: Option<String>,
     pub start: Option<String>,
     pub(crate) steps: Vec<FailedStep>,
+    /// The last known postmaster.
+    postmaster: Option<PostmasterIdentity>,
+    /// The last postmaster whose end was counted, or that the agent has killed. Many observations may show the same end.
+    ended: Option<PostmasterIdentity>,
     /// The last two times when PostgreSQL ended by itself, the older one first.
     crashes: [Option<Instant>; 2],
     /// When PostgreSQL was last shut down cleanly by another program.
@@ -89,12 +93,36 @@ impl Failures {
         (self.external_stop).is_some_and(|at| at.elapsed() < EXTERNAL_STOP_MAX_AGE)
     }
 
+    /// Records that the agent kills this postmaster, which is no crash.
+    pub(crate) fn record_kill(&mut self, postmaster: Option<PostmasterIdentity>) {
+        self.ended = postmaster.or(self.postmaster);
+    }
+
+    fn record_end(&mut self, state: Option<ControlState>) {
+        if std::mem::replace(&mut self.ended, self.postmaster) == self.postmaster {
+            return;
+        }
+        let now = Some(Instant::now());
+        match state {
+            Some(ControlState::ShutDown | ControlState::ShutDownInRecovery) => {
+                self.external_stop = now
+            }
+            _ => self.crashes = [self.crashes[1], now],
+        }
+    }
+
     /// Records the result of an action, before the machine learns of it.
     pub(crate) fn record(&mut self, event: &Event, machine: &Machine) {
         let job = machine.job().map(|it| &it.job);
         let should_run =
             machine.memory().state == State::Running && job.is_none() && !machine.global().pause;
+        if let Event::Observed { observation, .. } = event {
+            self.postmaster = observation.process.postmaster().or(self.postmaster);
+        }
         match event {
+            Event::JobProgress(JobProgress::Spawned(postmaster)) => {
+                self.postmaster = Some(*postmaster)
+            }
             Event::ClusterRead(Err(error))
             | Event::Renewed {
                 result: RenewalResult::Failed(error),
@@ -115,13 +143,7 @@ impl Failures {
                     && !observation.process.is_alive()
                     && self.last_job_end <= Some(*sent) =>
             {
-                let now = Some(Instant::now());
-                match observation.control.as_ref().map(|it| it.state) {
-                    Some(ControlState::ShutDown | ControlState::ShutDownInRecovery) => {
-                        self.external_stop = now
-                    }
-                    _ => self.crashes = [self.crashes[1], now],
-                }
+                self.record_end(observation.control.as_ref().map(|it| it.state));
             }
             Event::JobDone(report) => {
                 self.last_job_end = Some(clock::now());
@@ -138,6 +160,28 @@ impl Failures {
                 }
             }
             _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_postmaster_crashes_once_unless_the_agent_kills_it() {
+        let mut failures = Failures::default();
+        for (pid, is_killed, expected) in [(1, false, false), (2, true, false), (3, false, true)] {
+            failures.postmaster = Some(PostmasterIdentity {
+                pid,
+                start_ticks: 0,
+            });
+            if is_killed {
+                failures.record_kill(failures.postmaster);
+            }
+            failures.record_end(None);
+            failures.record_end(None);
+            assert_eq!(failures.keeps_crashing(), expected, "{pid}");
         }
     }
 }

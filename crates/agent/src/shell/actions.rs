@@ -511,7 +511,8 @@ impl Shell {
     }
 
     /// Kills PostgreSQL without waiting, and without reading from a disk.
-    pub(super) fn kill(&self) {
+    pub(super) fn kill(&mut self) {
+        self.failures.record_kill(self.postgres.watched);
         if let Some(identity) = self.postgres.watched
             && let Err(error) = kill_now(identity)
         {
