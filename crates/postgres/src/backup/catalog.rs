@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{Lineage, WalFile};
 
 /// Maximum age of the full backup below a differential one. It is less than a week, so that the full ones keep their weekday.
-const FULL_MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
+pub(super) const FULL_MAX_AGE: SignedDuration = SignedDuration::from_hours(7 * 24 - 12);
 
 /// PostgreSQL's default.
 const USUAL_SEGMENT_SIZE: u64 = 16 << 20;
@@ -24,6 +24,8 @@ pub struct Catalog {
     pub archive: String,
     /// The oldest first.
     pub backups: Vec<Backup>,
+    /// The number of other backups, which have no WAL. The retention counts them too.
+    pub(super) offline_backups: usize,
     /// The known damage, as in [`primacy_model::BackupResults::damaged`].
     pub(super) damaged: BTreeSet<String>,
 }
@@ -121,6 +123,7 @@ impl Catalog {
             repository: key.as_u64()?,
             system: last["system-id"].to_string(),
             archive: archive(last)?,
+            offline_backups: backups.clone().filter(|it| backup(it).is_none()).count(),
             backups: backups.filter_map(backup).collect(),
             damaged: BTreeSet::new(),
         })
@@ -167,7 +170,7 @@ impl Catalog {
             .filter(|it| it.is_broken)
     }
 
-    fn taken_of(&self, system: &str, lineage: &Lineage) -> Vec<&Backup> {
+    pub(super) fn taken_of(&self, system: &str, lineage: &Lineage) -> Vec<&Backup> {
         let first = lineage.restores().last().map(|it| it.to);
         let is_current = |it: &&Backup| {
             it.system == system
@@ -186,15 +189,6 @@ impl Catalog {
             .iter()
             .all(|it| it.end.as_second() < scheduled)
             || self.broken_last(system, lineage).is_some()
-    }
-
-    /// Returns whether backups may expire. For a week after a restore or an upgrade, a second attempt may need any of them. While the
-    /// last one is damaged, the earlier ones may have the only good copy of a table.
-    pub fn may_expire(&self, system: &str, lineage: &Lineage, now: Timestamp) -> bool {
-        let current = self.current(system, lineage);
-        let is_old = |it: &&Backup| now.duration_since(it.start) >= FULL_MAX_AGE;
-        (self.taken_of(system, lineage).len() == self.backups.len() || current.iter().any(is_old))
-            && current.last().is_some_and(|it| !it.is_damaged)
     }
 
     pub fn next_kind(&self, system: &str, lineage: &Lineage, now: Timestamp) -> BackupKind {

@@ -1,6 +1,6 @@
 //! Backups with pgBackRest: its repository, what can be restored from it, the choice of the next backup, and the replay of a copy.
 //!
-//! [`catalog`], [`lineage`], [`coverage`], and [`plan`] decide from the repository's content and its known [`damage`], without I/O.
+//! [`catalog`], [`lineage`], [`coverage`], [`expiry`], and [`plan`] decide from the repository's content and its known [`damage`], without I/O.
 
 mod branches;
 mod catalog;
@@ -9,12 +9,14 @@ mod coverage;
 mod damage;
 mod dropped;
 mod exchange;
+mod expiry;
 mod lineage;
 mod plan;
 mod reader;
 mod release;
 mod replay;
 mod repository;
+mod retention;
 mod segment;
 mod stage;
 #[cfg(test)]

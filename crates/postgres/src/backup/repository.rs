@@ -173,6 +173,12 @@ impl Repository {
         Ok(self.option("backup", name).await?.is_some())
     }
 
+    /// Returns the option without which pgBackRest 2.60 fails a command for a backup with damaged pages. Earlier releases refuse it.
+    pub(super) async fn accepting_damaged_pages(&self, command: &str) -> Option<&'static str> {
+        let is_known = self.option(command, "checksum-page-error").await.is_ok();
+        is_known.then_some("--no-checksum-page-error")
+    }
+
     /// Describes the backup that runs, with its percentage if pgBackRest reports one.
     pub async fn activity(&self) -> String {
         let text = self.read(&["info"]).await.unwrap_or_default();

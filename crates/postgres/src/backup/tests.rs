@@ -7,12 +7,12 @@ use super::*;
 
 const SIZE: u64 = 16 << 20;
 
-fn at(day_and_time: &str) -> Timestamp {
+pub(super) fn at(day_and_time: &str) -> Timestamp {
     format!("2026-01-{day_and_time}Z").parse().unwrap()
 }
 
 /// Each row has the end, the kind, the timeline, and the segment of a backup.
-fn catalog(rows: &[(&str, &str, u32, u64)]) -> Catalog {
+pub(super) fn catalog(rows: &[(&str, &str, u32, u64)]) -> Catalog {
     let backup = |&(end, kind, timeline, segment): &(&str, &str, u32, u64)| Backup {
         repository: 1,
         label: end.into(),
@@ -38,11 +38,12 @@ fn catalog(rows: &[(&str, &str, u32, u64)]) -> Catalog {
         system: "7".into(),
         archive: "15-1".into(),
         backups: rows.iter().map(backup).collect(),
+        offline_backups: 0,
         damaged: Default::default(),
     }
 }
 
-fn lineage(timeline: u32, history: &str) -> Lineage {
+pub(super) fn lineage(timeline: u32, history: &str) -> Lineage {
     Lineage {
         timeline: Timeline(timeline),
         history: crate::parse_history(history).unwrap(),

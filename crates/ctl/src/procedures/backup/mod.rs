@@ -169,13 +169,6 @@ async fn lasting_gap(
     Ok(find().await?.filter(|it| *it == gap))
 }
 
-/// Returns whether `expire` does the same as the expiry at the end of `backup`.
-async fn can_expire_later(repository: &Repository) -> Result<bool, Failure> {
-    let retention = |command| repository.option(command, "repo-retention-full");
-    Ok(!repository.has_option("expire-auto").await?
-        && retention("backup").await? == retention("expire").await?)
-}
-
 async fn take(
     context: &mut Context,
     member: &LocalMember,
@@ -231,14 +224,8 @@ async fn back_up_and_expire(
         BackupKind::Differential => ("differential", "--type=diff"),
     };
     progress.step(format!("Taking a {name} backup."));
-    let mut arguments = vec!["--start-fast", option, "backup"];
-    let may_expire =
-        |catalog: &Catalog| catalog.may_expire(&primary.system, &primary.lineage, Timestamp::now());
-    // Only the finished backup shows whether it is damaged.
-    let expires_later = can_expire_later(&repository).await?;
-    if expires_later || !may_expire(&repository.existing_catalog().await?) {
-        arguments.insert(0, "--no-expire-auto");
-    }
+    // Only the finished backup shows whether it is damaged, so the expiry is a step of its own.
+    let arguments = ["--no-expire-auto", "--start-fast", option, "backup"];
     let work = backup::run(repository.command(&arguments));
     let (_, warnings) = progress
         .during(work, async || repository.activity().await)
@@ -262,14 +249,15 @@ async fn back_up_and_expire(
             "The archive may lack the commits after the backup: {error}"
         ));
     }
-    if expires_later && may_expire(&catalog) {
-        // Without the option, pgBackRest would also expire the repositories that were not examined.
-        let number = format!("--repo={}", catalog.repository);
-        let work = backup::run(repository.command(&[&number, "expire"]));
-        let (_, warnings) = progress
-            .during(work, async || "removing old backups".into())
-            .await?;
-        context.console.error(&warnings);
+    // A test may have found damage during the backup.
+    let mut damaged = member.known_damage(cluster);
+    if let Ok(present) = member.read().await {
+        damaged.extend(member.known_damage(&present));
     }
+    let work = repository.expire(&primary.system, &primary.lineage, &damaged);
+    let warnings = progress
+        .during(work, async || "removing old backups".into())
+        .await?;
+    context.console.error(&warnings);
     Ok(last.clone())
 }
