@@ -227,6 +227,10 @@ impl RestoredCopy {
                 self.directory.join("tablespaces").display()
             )
         }));
+        // A plan has such a backup only if the operator has named it.
+        if plan.backup.is_damaged {
+            command.args(repository.accepting_damaged_pages("restore").await);
+        }
         command.arg("restore").stdin(marker);
         match run_with_code(command).await {
             Ok(_) => Ok(self.record(&plan.backup, Stage::Fetched)?),
