@@ -4,6 +4,7 @@
 //! (`keep`, `moving`), and runs the operator's commands for them (`backlog`). So either member suffices, and both must tolerate duplicates.
 
 mod backlog;
+mod disposition;
 mod file;
 mod gap;
 mod inherit;

@@ -8,6 +8,7 @@ use primacy_model::{ArchivedWal, Lsn};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::disposition::{Attempt, Disposition, Evidence, Outcome, Proof, Verdict};
 use super::file::Push;
 use super::keep::{KEEPING, KEPT, directories};
 use super::status::{status, waiting};
@@ -24,8 +25,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const ATTEMPT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time that a rewind waits for the archive. The agent archives the rest afterwards.
 const REWIND_DELAY: Duration = Duration::from_secs(10);
-/// Consecutive failures after which an attempt ends: the archive is probably unavailable.
-const MAX_FAILURES: u32 = 3;
 /// Held while files are archived: two commands for one file could write to the same place.
 static ARCHIVING: Mutex<()> = Mutex::const_new(());
 
@@ -180,8 +179,7 @@ impl Server {
         .await
     }
 
-    /// If this member has not `adopted` the history, its own data may still prevail. It then archives only WAL from before the history's
-    /// last timeline, and discards nothing.
+    /// Archives and deletes the files in `kept`, as [`super::disposition`] decides.
     async fn archive_kept(
         &self,
         kept: &Path,
@@ -195,13 +193,12 @@ impl Server {
         let control = self.control_file(until.deadline).await?;
         let segment_size = self.segment_size(until.deadline).await?;
         let commands = self.archive_commands(until.deadline).await;
-        // Many commands fail for a file that is already there. The leader's report shows that the archive has accepted it.
         let leaders = self.memory(|memory| memory.archived_by_leader.clone());
         let leaders = leaders.filter(|it| {
             it.timeline == history.timeline
                 && Some(&it.system) == control.data.system_identifier.as_ref()
         });
-        let is_duplicate = |file: &str| {
+        let is_archived_by_leader = |file: &str| {
             let known = leaders.as_ref().zip(history.position(file, segment_size));
             known.is_some_and(|(it, start)| (it.since..it.until).contains(&Lsn(start)))
         };
@@ -211,9 +208,9 @@ impl Server {
             .disk("reading kept WAL", until.deadline, move || {
                 let judge = |file: String| {
                     let own = history_before(&listed, &file);
-                    let included = history.includes(&file, own.as_deref(), segment_size);
-                    let is_earlier = file < format!("{:08X}", history.timeline.0);
-                    (file, included.filter(|it| adopted || *it && is_earlier))
+                    let disposition =
+                        history.disposition(&file, own.as_deref(), segment_size, adopted);
+                    (file, disposition)
                 };
                 Ok(waiting(&listed)?.into_iter().map(judge).collect::<Vec<_>>())
             })
@@ -226,77 +223,48 @@ impl Server {
         };
         // A command that hangs fails only after minutes.
         report(files.len());
-        let (mut failures, mut left, mut first) = (0, 0, None);
+        let (mut attempt, mut left, mut first) = (Attempt::default(), files.len(), None);
         let mut files = VecDeque::from_iter(
             files
                 .into_iter()
-                .map(|(file, included)| (file, included, false)),
+                .map(|(file, disposition)| (file, disposition, false)),
         );
-        let mut accepts_others = false;
-        while let Some((file, included, is_repeated)) = files.pop_front() {
-            let archived = match included {
-                _ if failures == MAX_FAILURES => Ok(false),
-                None => Ok(false),
-                Some(false) => {
-                    tracing::info!(
-                        "WAL file {file} is not archived: the cluster's history does not include it"
-                    );
-                    Ok(true)
-                }
-                Some(true) => {
-                    let archive = self.archive_file(&commands, kept, &file, until).await;
-                    match archive {
-                        Ok(Push::Accepted) => {
-                            tracing::info!("archived WAL file {file}");
-                            accepts_others = true;
-                            Ok(true)
-                        }
-                        Ok(Push::MaybeDuplicate(_))
-                            if is_duplicate(&file)
-                                || !is_needed(&file)
-                                || is_repeated && accepts_others =>
-                        {
-                            tracing::info!("the archive already has WAL file {file}");
-                            Ok(true)
-                        }
-                        // The other files show whether the archive works.
-                        Ok(Push::MaybeDuplicate(_)) if !is_repeated => {
-                            files.push_back((file, included, true));
+        while !attempt.has_ended()
+            && let Some((file, disposition, is_repeated)) = files.pop_front()
+        {
+            match disposition {
+                Disposition::Keep => continue,
+                Disposition::Discard => tracing::info!(
+                    "WAL file {file} is not archived: the cluster's history does not include it"
+                ),
+                Disposition::Archive => {
+                    let (outcome, error) =
+                        outcome_of(self.archive_file(&commands, kept, &file, until).await);
+                    let evidence = Evidence {
+                        is_archived_by_leader: is_archived_by_leader(&file),
+                        is_needed_for_recovery: is_needed(&file),
+                        was_looked_up: commands.can_restore(),
+                        is_repeated,
+                    };
+                    match attempt.judge(outcome, evidence) {
+                        Verdict::Delete(proof) => log_archived(&file, proof),
+                        Verdict::Repeat => {
+                            files.push_back((file, disposition, true));
                             continue;
                         }
-                        Err(_) if !commands.can_restore() && is_duplicate(&file) => {
-                            tracing::info!("the leader has archived WAL file {file}");
-                            Ok(true)
+                        Verdict::Keep => {
+                            first = first.or(error);
+                            continue;
                         }
-                        Err(error @ Error::Command(_)) => {
-                            accepts_others = false;
-                            Err(error)
-                        }
-                        Ok(Push::MaybeDuplicate(error)) | Err(error) => Err(error),
                     }
                 }
-            };
-            match archived {
-                Ok(true) => {
-                    failures = 0;
-                    let (kept, file) = (kept.to_owned(), file.clone());
-                    self.disk("removing archived WAL", until.deadline, move || {
-                        files::remove(&status(&kept, &file, "ready"))?;
-                        // The history of a timeline is needed for as long as files of the timeline wait.
-                        match file.ends_with(".history") {
-                            true => Ok(()),
-                            false => files::remove(&kept.join(file)),
-                        }
-                    })
-                    .await?;
-                }
-                Ok(false) => left += 1,
-                Err(error) => {
-                    failures += 1;
-                    left += 1;
-                    first.get_or_insert(error);
-                }
             }
+            let kept = kept.to_owned();
+            self.disk("removing archived WAL", until.deadline, move || {
+                remove_kept(&kept, &file)
+            })
+            .await?;
+            left -= 1;
         }
         report(left);
         if left == 0 {
@@ -323,5 +291,31 @@ impl Server {
             ))),
             None => Ok(()),
         }
+    }
+}
+
+fn outcome_of(pushed: Result<Push, Error>) -> (Outcome, Option<Error>) {
+    match pushed {
+        Ok(Push::Accepted) => (Outcome::Accepted, None),
+        Ok(Push::MaybeDuplicate(error)) => (Outcome::MaybeDuplicate, Some(error)),
+        Err(error @ Error::Command(_)) => (Outcome::CommandFailed, Some(error)),
+        Err(error) => (Outcome::NotTried, Some(error)),
+    }
+}
+
+fn log_archived(file: &str, proof: Proof) {
+    match proof {
+        Proof::Accepted => tracing::info!("archived WAL file {file}"),
+        Proof::Duplicate => tracing::info!("the archive already has WAL file {file}"),
+        Proof::LeadersReport => tracing::info!("the leader has archived WAL file {file}"),
+    }
+}
+
+fn remove_kept(kept: &Path, file: &str) -> Result<(), Error> {
+    files::remove(&status(kept, file, "ready"))?;
+    // The history of a timeline is needed for as long as files of the timeline wait.
+    match file.ends_with(".history") {
+        true => Ok(()),
+        false => files::remove(&kept.join(file)),
     }
 }
