@@ -24,7 +24,7 @@ use itertools::Itertools;
 use tokio::time::Instant;
 
 use crate::backup::Repository;
-use crate::process::command::Run;
+use crate::process::command::{Output, Run};
 use crate::{CommandError, Error, OperationLimit, Server};
 
 /// Maximum time to read files and settings.
@@ -45,7 +45,8 @@ impl Server {
             return false;
         }
         let data_dir = &self.settings().data_dir;
-        let fetched = run_command(&command, segment, data_dir, Path::new("pg_wal"), until).await;
+        let fetched =
+            run_restore_command(&command, segment, data_dir, Path::new("pg_wal"), until).await;
         fetched
             .inspect_err(|error| tracing::warn!("restore_command: {error}"))
             .is_ok()
@@ -98,10 +99,11 @@ impl Server {
     }
 }
 
-/// Returns an `archive_command` that archives the file which it is given.
+/// Returns an archive or restore command that transfers only the file which it is given.
 ///
-/// With `archive-async`, pgBackRest accepts only the files that wait in the `pg_wal` of the data directory. The variable overrides
-/// `pgbackrest.conf`, also within a script. Options would override the variable, or be invalid with it.
+/// With `archive-async`, pgBackRest archives only the files that wait in the `pg_wal` of the data directory. It also fetches further files
+/// in the background, with a lock that stops the server's archiving. The variable overrides `pgbackrest.conf`, also within a script.
+/// Options would override the variable, or be invalid with it.
 fn for_one_file(command: &str) -> String {
     let is_pgbackrest = Repository::new("", command).is_archive;
     let is_async = |word: &str| {
@@ -115,24 +117,54 @@ fn for_one_file(command: &str) -> String {
     format!("export PGBACKREST_ARCHIVE_ASYNC=n; {rest}")
 }
 
+/// pgBackRest's exit status for an invalid option.
+const INVALID_OPTION: i32 = 31;
+
+/// Fetches one file from the archive into the directory `wal`.
+pub(crate) async fn run_restore_command(
+    command: &str,
+    file: &str,
+    data_dir: &Path,
+    wal: &Path,
+    until: &OperationLimit,
+) -> Result<(), CommandError> {
+    let mut output = output_of(&for_one_file(command), file, data_dir, wal, until).await?;
+    // A script may pass `--spool-path`, which needs `archive-async`.
+    if output.status.code() == Some(INVALID_OPTION) {
+        output = output_of(command, file, data_dir, wal, until).await?;
+    }
+    output.success("sh").map(drop)
+}
+
 /// The shell's exit statuses for a command that is not executable or not found.
 const NOT_FOUND: [i32; 2] = [126, 127];
 
 /// Runs an archive or restore command as PostgreSQL does: in the data directory, with a relative path. If the command is not found there,
 /// runs it as Patroni does: in the agent's working directory, with an absolute path. `wal` is the directory of the segment.
-pub(crate) async fn run_command(
+async fn run_command(
     command: &str,
     segment: &str,
     data_dir: &Path,
     wal: &Path,
     until: &OperationLimit,
 ) -> Result<(), CommandError> {
+    let output = output_of(command, segment, data_dir, wal, until).await?;
+    output.success("sh").map(drop)
+}
+
+async fn output_of(
+    command: &str,
+    segment: &str,
+    data_dir: &Path,
+    wal: &Path,
+    until: &OperationLimit,
+) -> Result<Output, CommandError> {
     let output = shell(command, segment, wal)
         .current_dir(data_dir)
         .output(until)
         .await?;
     let code = output.status.code();
-    let output = match code.filter(|code| NOT_FOUND.contains(code)) {
+    match code.filter(|code| NOT_FOUND.contains(code)) {
         Some(_) => {
             let data_dir = std::path::absolute(data_dir);
             let data_dir = data_dir.map_err(|source| CommandError::Spawn {
@@ -140,11 +172,10 @@ pub(crate) async fn run_command(
                 source,
             })?;
             let run = shell(command, segment, &data_dir.join(wal));
-            run.output(until).await?
+            run.output(until).await
         }
-        None => output,
-    };
-    output.success("sh").map(drop)
+        None => Ok(output),
+    }
 }
 
 /// A command for a shell, with its placeholders filled in.
@@ -199,6 +230,19 @@ mod tests {
             ),
         ] {
             assert_eq!(for_one_file(command).split_once("; ").unwrap().1, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fetch_is_synchronous_unless_the_command_refuses_that() {
+        let place = tempfile::tempdir().unwrap();
+        let place = place.path();
+        for (guard, expected) in [("true", "n\n"), ("test -z $PGBACKREST_ARCHIVE_ASYNC", "\n")] {
+            let command = format!("{guard} || exit 31; echo $PGBACKREST_ARCHIVE_ASYNC > %p");
+            run_restore_command(&command, "0A", place, place, &soon())
+                .await
+                .unwrap();
+            assert_eq!(std::fs::read_to_string(place.join("0A")).unwrap(), expected);
         }
     }
 

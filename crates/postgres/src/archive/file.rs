@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{for_one_file, run_command};
+use super::{for_one_file, run_command, run_restore_command};
 use crate::backup::Repository;
 use crate::{CommandError, Error, OperationLimit, Server};
 
@@ -128,7 +128,8 @@ impl Server {
             })
             .await?;
         let data_dir = &self.settings().data_dir;
-        let restored = run_command(&commands.restore, file, data_dir, place.path(), until).await;
+        let restored =
+            run_restore_command(&commands.restore, file, data_dir, place.path(), until).await;
         if restored.is_err() {
             return Ok(None);
         }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::checks::column;
 use super::scratch::jobs;
 use super::{UpgradeMarker, limited};
-use crate::archive::run_command;
+use crate::archive::run_restore_command;
 use crate::process::command::Run;
 use crate::sql::connection::literal;
 use crate::{CommandError, Error, OperationLimit, Server};
@@ -160,7 +160,7 @@ impl Server {
     ) -> Result<Option<Vec<u8>>, Error> {
         let place = tempfile::tempdir()
             .map_err(Error::file("create a directory in", std::env::temp_dir()))?;
-        match run_command(
+        match run_restore_command(
             command,
             file,
             &self.settings().data_dir,

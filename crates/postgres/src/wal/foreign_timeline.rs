@@ -9,7 +9,7 @@ use std::time::Duration;
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use crate::archive::run_command;
+use crate::archive::run_restore_command;
 use crate::wal::history::{HistoryLine, end_of, parse_history};
 use crate::{
     Error, OperationLimit, RecoveryTarget, Server, StartRequest, TransientSettings, read_lossy,
@@ -151,7 +151,7 @@ impl Server {
         let directory = directory.await.ok()??;
         let (name, until) = (history_file(timeline), OperationLimit::deadline(deadline));
         let data_dir = &self.settings().data_dir;
-        let fetched = run_command(command, &name, data_dir, directory.path(), &until).await;
+        let fetched = run_restore_command(command, &name, data_dir, directory.path(), &until).await;
         let read = move || Ok(read_lossy(directory.path().join(name)).ok());
         let text = self.disk("reading a history file", deadline, read).await;
         fetched.ok()?;
