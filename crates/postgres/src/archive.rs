@@ -16,6 +16,7 @@ mod timelines;
 
 pub use gap::ArchiveGap;
 pub(crate) use keep::free;
+pub(crate) use timelines::newest_history;
 
 use std::path::Path;
 use std::time::Duration;

@@ -5,7 +5,7 @@ mod replay;
 mod restore;
 mod timeline;
 
-pub(crate) use replay::blocking_sessions;
+pub(crate) use replay::{AWAITS_READER, blocking_sessions};
 pub(crate) use timeline::TimelineSearch;
 
 use std::path::{Path, PathBuf};

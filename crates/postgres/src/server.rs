@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
-use primacy_model::{
-    ArchivedWal, Lsn, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline,
-};
+use primacy_model::{ArchivedWal, PostmasterIdentity, Probes, Process, RefusedLogins, Timeline};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -78,8 +76,7 @@ pub(crate) struct Memory {
     pub(crate) major: Option<u32>,
     /// The programs that match the data, if those of the configured `bin_dir` did not.
     pub(crate) programs: Option<crate::upgrade::SelectedPrograms>,
-    /// Cache of the replay timeline: postmaster start time, WAL position, and timeline.
-    pub(crate) replayed: Option<(String, Lsn, Timeline)>,
+    pub(crate) replayed: Option<crate::health::standby_timeline::KnownTimeline>,
     /// The last attempt to read the replay timeline failed, and the log says so.
     pub(crate) replay_timeline_unknown: bool,
     pub(crate) asynchronous_writers: crate::replication::asynchronous_writers::KnownWriters,

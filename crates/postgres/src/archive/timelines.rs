@@ -106,7 +106,7 @@ pub(super) fn history_before(wal: &Path, file: &str) -> Option<Vec<HistoryLine>>
 }
 
 /// The history of the newest timeline that `pg_wal` has one of.
-pub(super) fn newest_history(wal: &Path) -> Result<ClusterHistory, Error> {
+pub(crate) fn newest_history(wal: &Path) -> Result<ClusterHistory, Error> {
     let entries = std::fs::read_dir(wal).map_err(Error::file("read", wal))?;
     let timeline = |entry: std::fs::DirEntry| {
         let name = entry.file_name();

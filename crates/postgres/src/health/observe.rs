@@ -18,6 +18,7 @@ use crate::data::unfinished::Unfinished;
 use crate::data::wal_marker::WalMarker;
 use crate::process::postmaster::ListenAddresses;
 use crate::process::{foreign_start, postmaster};
+use crate::promoting::AWAITS_READER;
 use crate::{Error, Server, Settings, archive, promoting, restore};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -192,7 +193,7 @@ impl Server {
         let mut status = parse_status(&json);
         self.memory(|memory| memory.fixed_timeline = status.fixed_timeline);
         if status.timeline_in_use().is_none() {
-            status.replay_timeline = self.replayed_timeline(&status, deadline).await;
+            status.replay_timeline = self.standby_timeline(&status, deadline).await;
         }
         // Only the HA loop asks for slots. Health checks use its result.
         if options.slots {
@@ -201,37 +202,6 @@ impl Server {
         }
         status.asynchronous_writers = self.asynchronous_writers();
         Ok((status, identifier))
-    }
-
-    /// Returns the timeline that a standby replays, which SQL does not expose. The result is cached until the WAL position changes.
-    async fn replayed_timeline(&self, status: &WalStatus, deadline: Instant) -> Option<Timeline> {
-        let (run, position) = (&status.postmaster_start_time_text, status.position());
-        let known = self.memory(|memory| match &memory.replayed {
-            Some((seen_run, seen, timeline)) => {
-                (seen_run == run && *seen == position).then_some(*timeline)
-            }
-            None => None,
-        });
-        if known.is_some() {
-            return known;
-        }
-        let identity = self.local_identity(deadline).await;
-        let failed = identity.is_err();
-        let warned = self.memory(|it| std::mem::replace(&mut it.replay_timeline_unknown, failed));
-        match identity {
-            Ok(identity) => {
-                let replayed = (run.clone(), position, identity.timeline);
-                self.memory(|memory| memory.replayed = Some(replayed));
-                Some(identity.timeline)
-            }
-            Err(_) if warned => None,
-            Err(error) => {
-                tracing::warn!(
-                    "{error}; without a replication session, the timeline of this standby is unknown"
-                );
-                None
-            }
-        }
     }
 }
 
@@ -362,7 +332,8 @@ fn status_query(major: u32, slots: bool) -> String {
          'receive', pg_last_wal_receive_lsn()::text, \
          'recovery', r.recovery, \
          'paused', CASE WHEN r.recovery THEN pg_is_wal_replay_paused() ELSE false END, \
-         'startup', CASE WHEN r.recovery THEN (SELECT ARRAY[wait_event_type, wait_event] FROM pg_stat_get_activity(NULL) \
+         'startup', CASE WHEN r.recovery THEN (SELECT json_build_object('event', wait_event, \
+             'awaits_query', wait_event_type = 'Lock' OR {AWAITS_READER}) FROM pg_stat_get_activity(NULL) \
              WHERE backend_type = 'startup' LIMIT 1) END, \
          'apply_delay', CASE WHEN r.recovery THEN nullif(current_setting('recovery_min_apply_delay'), '0') END, \
          'replayed_text', pg_last_xact_replay_timestamp()::text, \
@@ -394,7 +365,7 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
     let written = receiver
         .and_then(|receiver| lsn(&receiver["written"]))
         .unwrap_or_default();
-    let [class, event] = [0, 1].map(|it| json["startup"][it].as_str().unwrap_or_default());
+    let event = json["startup"]["event"].as_str().unwrap_or_default();
     let replay_awaits_wal = matches!(
         event,
         "RecoveryRetrieveRetryInterval" | "RecoveryWalStream" | "RecoveryWalAll"
@@ -412,9 +383,7 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
             && json["receive"].is_null()
             && !replay_awaits_wal,
         replay_awaits_wal,
-        replay_awaits_query: matches!(class, "Lock" | "BufferPin")
-            || event == "BufferCleanup"
-            || event.starts_with("RecoveryConflict"),
+        replay_awaits_query: json["startup"]["awaits_query"] == true,
         apply_delay: optional(&json["apply_delay"]),
         replay_paused: json["paused"].as_bool().unwrap_or_default(),
         replayed_timestamp: time(&json["replayed"]),

@@ -20,6 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The first major version in which a promotion ends a pause of replay, and `pg_stat_activity` shows that replay waits for
 /// queries.
 const PROMOTION_ENDS_PAUSE: u32 = 13;
+/// The condition on the startup process in `pg_stat_activity` while replay waits for a reader's snapshot or pinned page. PostgreSQL 19 has
+/// renamed `BufferPin`.
+pub(crate) const AWAITS_READER: &str =
+    "(wait_event IN ('BufferPin', 'BufferCleanup') OR wait_event LIKE 'RecoveryConflict%')";
 
 impl Server {
     /// Resumes WAL replay if it is paused. Must be called before the promotion is requested: PostgreSQL refuses it later, and
@@ -135,8 +139,7 @@ fn end_blocking_sessions(waits_for_queries: bool) -> String {
 pub(crate) fn blocking_sessions(columns: &str, waits_for_queries: bool) -> String {
     format!(
         "WITH startup AS ( \
-             SELECT pid, {waits_for_queries} OR wait_event_type = 'BufferPin' \
-                 OR wait_event LIKE 'RecoveryConflict%' AS waits_for_queries \
+             SELECT pid, {waits_for_queries} OR {AWAITS_READER} AS waits_for_queries \
              FROM pg_catalog.pg_stat_activity WHERE backend_type = 'startup' \
          ), lock_holders AS ( \
              SELECT held.pid FROM startup \

@@ -28,12 +28,14 @@ impl Server {
             return Ok(None);
         };
 
-        let timeline = match self.local_identity(deadline).await {
-            Ok(identity) => identity.timeline,
+        let (timeline, position) = match self.local_identity(deadline).await {
+            // The received position may be on a later timeline than this one.
+            Ok(identity) => (identity.timeline, identity.lsn),
             // A changed password also prevents this local session. The control file may name an older timeline.
-            Err(error) => value(3)
-                .and_then(|it| Timeline::known(it.parse().ok()?))
-                .ok_or(error)?,
+            Err(error) => {
+                let recorded = value(3).and_then(|it| Timeline::known(it.parse().ok()?));
+                (recorded.ok_or(error)?, position)
+            }
         };
         let slot = value(1).unwrap_or_default();
         let replication = &self.settings().replication;

@@ -4,11 +4,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use primacy_model::{CustomBootstrap, DataDirectory, Process, ReplicaMethod};
+use primacy_model::{CustomBootstrap, DataDirectory, Process, ReplicaMethod, Timeline};
 use primacy_postgres::{
     BackupProgress, FollowChange, RecoveryTarget, ReplicaRequest, Settings, StopMode,
     WalsenderClient,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -147,12 +148,7 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         Some(identity.system_identifier),
         primary.observe().await.system_identifier
     );
-    assert!(
-        client
-            .timeline_history(primacy_model::Timeline(9), soon())
-            .await
-            .is_err()
-    );
+    assert!(client.timeline_history(Timeline(9), soon()).await.is_err());
     assert_eq!(
         client.identify_system(soon()).await.unwrap().timeline,
         identity.timeline
@@ -632,6 +628,72 @@ server_test!(following, what_keeps_replay_from_ending_is_ended, {
         report.kill().unwrap();
         report.wait().unwrap();
     }
+});
+
+server_test!(following, a_pinned_page_does_not_block_a_promotion, {
+    let scratch = Scratch::new();
+    let primary = scratch.primary("pg1").await;
+    primary
+        .sql("CREATE TABLE pinned WITH (autovacuum_enabled = off) AS SELECT generate_series(1, 9)");
+    primary.sql("BEGIN; INSERT INTO pinned VALUES (0); ROLLBACK");
+    primary.sql("ALTER SYSTEM SET max_standby_streaming_delay = -1");
+    let standby = scratch.standby("pg2", &primary).await;
+    let mut psql = standby.psql("SELECT pg_sleep(600) FROM pinned");
+    let mut reader = psql.env("PGAPPNAME", "pinned").spawn().unwrap();
+    until_sql(&standby, &format!("{} = 1", sleeping("pinned"))).await;
+    primary.sql("VACUUM pinned");
+    primary.sql("CREATE TABLE later ()");
+    until_startup_waits(&standby, "Buffer%").await;
+    standby
+        .until("the blocked replay", |seen| {
+            seen.wal.as_ref().is_some_and(|wal| wal.replay_awaits_query)
+        })
+        .await;
+
+    let (server, deadline) = (&standby.server, soon());
+    server.promote(deadline).await.unwrap();
+    while !standby.observe().await.wal.unwrap().is_primary() {
+        assert!(Instant::now() < deadline, "it is still blocked");
+        server.wake_startup_process(true, soon()).await.unwrap();
+    }
+    assert!(!reader.wait().unwrap().success());
+});
+
+server_test!(following, received_wal_is_reported_with_its_timeline, {
+    let signal = |pid, signal| kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
+    let scratch = Scratch::new();
+    let former = scratch.primary("pg1").await;
+    let successor = scratch.standby("pg2", &former).await;
+    until_sql(
+        &former,
+        "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')",
+    )
+    .await;
+    former.stop(StopMode::Fast).await;
+    successor.server.promote(soon()).await.unwrap();
+    successor.until_primary().await;
+    let history = |node: &Node| node.data_dir.join("pg_wal/00000002.history");
+    std::fs::copy(history(&successor), history(&former)).unwrap();
+
+    // Replay stops after it has requested the new timeline, and before any of that arrives.
+    let postmaster = successor.pid().await;
+    signal(postmaster, Signal::STOP);
+    former.start(Some(&successor)).await;
+    until_startup_waits(&former, "RecoveryWal%").await;
+    let startup = former.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'");
+    let startup = startup.parse().unwrap();
+    signal(startup, Signal::STOP);
+    signal(postmaster, Signal::CONT);
+    let has_backlog = "pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn()";
+    until_sql(&former, has_backlog).await;
+    successor.stop(StopMode::Immediate).await;
+    until_sql(&former, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)").await;
+
+    let timeline = async || former.observe().await.wal.unwrap().timeline_in_use();
+    let before_replay = timeline().await;
+    signal(startup, Signal::CONT);
+    until_sql(&former, &format!("NOT {has_backlog}")).await;
+    assert_eq!([before_replay, timeline().await], [Some(Timeline(2)); 2]);
 });
 
 server_test!(following, the_startup_process_is_woken, {
