@@ -274,12 +274,12 @@ pub(crate) fn data_directory(data_dir: &Path) -> DataDirectory {
             data_dir.display(),
             Unfinished::Rewind.marker(data_dir).display()
         )),
-        Ok(true) => DataDirectory::Valid,
-        Ok(false) if copy_marker::is_incomplete(data_dir) => DataDirectory::Incomplete(format!(
+        Ok(_) if copy_marker::is_incomplete(data_dir) => DataDirectory::Incomplete(format!(
             "{} is incomplete, according to {}",
             data_dir.display(),
             copy_marker::record_file(data_dir).display()
         )),
+        Ok(true) => DataDirectory::Valid,
         Ok(false) => DataDirectory::Foreign(format!(
             "{} holds files, but no global/pg_control",
             data_dir.display()
