@@ -85,7 +85,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return in_flight::decide(s, cluster, job, why);
     }
     if let Some(demotion) = &s.memory.demotion
-        && let Some(step) = demotion::decide(s, cluster, demotion, why)
+        && let Some(step) = demotion::decide(s, cluster, demotion, why)?
     {
         return Ok(step);
     }

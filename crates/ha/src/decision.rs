@@ -91,6 +91,8 @@ pub enum StoreStep {
     WriteConfig(Option<Version>),
     /// Write the empty request to `/failover` if it still has this version.
     ClearFailover(Version),
+    /// Write this request to `/failover` if it still has this version.
+    WriteFailover(Version, String),
     /// Write `/sync` if the key still has the value's `version`, or is absent for `None`.
     WriteSync(SyncState),
     /// Delete `/sync` if it still has this version.

@@ -41,6 +41,9 @@ impl fmt::Display for Step {
             }
             Step::Store(StoreStep::WriteConfig(_)) => f.write_str("write /config"),
             Step::Store(StoreStep::ClearFailover(_)) => f.write_str("clear /failover"),
+            Step::Store(StoreStep::WriteFailover(..)) => {
+                f.write_str("name the next leader in /failover")
+            }
             Step::Store(StoreStep::WriteSync(sync)) => write!(f, "write /sync {}", sync.to_json()),
             Step::Store(StoreStep::DeleteSync(_)) => f.write_str("delete /sync"),
             Step::Local(LocalStep::SetSynchronousStandbyNames(Some(names))) => {

@@ -20,7 +20,7 @@ use crate::replay::ReplayMeter;
 use crate::rules::Rule;
 use crate::seal::SealAnswers;
 use crate::situation::{Local, Memory, Situation, StoreView};
-use crate::switchover::refusal as switchover_refusal;
+use crate::switchover::{refusal as switchover_refusal, successor};
 use crate::time::Moment;
 
 /// The predicted result of a leader race.
@@ -47,12 +47,8 @@ impl Forecast {
         let unlocked = Cluster {
             leader: None,
             failover: chosen.map(|candidate| FailoverRequest {
-                leader: leader.cloned(),
                 candidate: Some(candidate.clone()),
-                site: None,
-                max_downtime: None,
-                scheduled_at: None,
-                version: Version(0),
+                ..switchover_request(cluster)
             }),
             ..cluster.clone()
         };
@@ -76,6 +72,39 @@ impl Forecast {
             }
         }
         forecast
+    }
+
+    /// Returns the members to which the leader could switch over, its own choice first. `site` limits them to one site.
+    pub fn successors(
+        cluster: &Cluster,
+        global: &GlobalConfig,
+        reports: &Peers,
+        site: Option<String>,
+    ) -> Vec<MemberName> {
+        let (Some(leader), Some(any_report)) =
+            (cluster.leader_name(), reports.values().flatten().next())
+        else {
+            return Vec::new();
+        };
+        let request = FailoverRequest {
+            site,
+            ..switchover_request(cluster)
+        };
+        let race = Race {
+            before: cluster,
+            unlocked: &Cluster {
+                failover: Some(request.clone()),
+                ..cluster.clone()
+            },
+            global,
+            peers: reports,
+        };
+        // The choice reads nothing of the leader's own report.
+        race.in_situation(leader, any_report, |situation| {
+            let mut able = successor::able(situation, cluster, &request);
+            successor::rank(situation, cluster, &mut able, |_| false);
+            able.into_iter().map(|(name, _)| name.clone()).collect()
+        })
     }
 
     /// Returns how many members could take over. That includes those that only leave the lock to a better one.
@@ -165,11 +194,25 @@ impl Race<'_> {
 
     /// The leader judges the candidate of a switchover. In a race, each member judges itself.
     fn apply_rules(&self, member: &Member, report: &PeerReport) -> Option<Reason> {
-        let leader = self
-            .unlocked
-            .failover
-            .as_ref()
-            .and_then(|it| it.leader.as_ref());
+        self.in_situation(&member.name, report, |situation| match self.leader() {
+            Some(_) => switchover_refusal(situation, self.unlocked),
+            None => lost_race(situation, self.unlocked),
+        })
+    }
+
+    /// Returns the leader that must step down in a switchover.
+    fn leader(&self) -> Option<&MemberName> {
+        self.unlocked.failover.as_ref()?.leader.as_ref()
+    }
+
+    /// Calls `rules` with the situation of the member `name`, or in a switchover with that of the leader.
+    fn in_situation<T>(
+        &self,
+        name: &MemberName,
+        report: &PeerReport,
+        rules: impl FnOnce(&Situation<'_>) -> T,
+    ) -> T {
+        let leader = self.leader();
         let wal = WalStatus {
             replay_lsn: report.position,
             replay_timeline: report.timeline,
@@ -178,7 +221,7 @@ impl Race<'_> {
         let situation = Situation {
             now: Moment::default() + self.global.ttl,
             wall: Timestamp::UNIX_EPOCH,
-            local: &local(leader.unwrap_or(&member.name), report),
+            local: &local(leader.unwrap_or(name), report),
             global: self.global,
             store: StoreView::Seen(self.unlocked),
             last_healthy: Some(self.before),
@@ -198,10 +241,19 @@ impl Race<'_> {
             peers: Some(self.peers),
             answers: &SealAnswers::default(),
         };
-        match leader {
-            Some(_) => switchover_refusal(&situation, self.unlocked),
-            None => lost_race(&situation, self.unlocked),
-        }
+        rules(&situation)
+    }
+}
+
+fn switchover_request(cluster: &Cluster) -> FailoverRequest {
+    FailoverRequest {
+        leader: cluster.leader_name().cloned(),
+        candidate: None,
+        site: None,
+        max_downtime: None,
+        handed_over_at: None,
+        scheduled_at: None,
+        version: Version(0),
     }
 }
 

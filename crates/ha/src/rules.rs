@@ -341,9 +341,10 @@ rules! {
         remedy: "Check why the member does not follow the leader: `primacy why MEMBER`.",
     }
     SwitchoverPosition = "switchover.position" {
-        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint.",
+        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint. If the \
+                    successor of a switchover lacks it, the former leader leads again.",
         reason: "A member that has it has all commits.",
-        remedy: "None.",
+        remedy: "Repair the member's replication, and repeat the switchover. `primacy failover` accepts the loss of commits.",
     }
     SwitchoverInvalid = "switchover.invalid" {
         condition: "The leader removes a switchover or failover request that cannot be carried out.",
@@ -351,7 +352,7 @@ rules! {
         remedy: "Correct the cause that the reason states, and repeat the request.",
     }
     SwitchoverStaleSchedule = "switchover.stale-schedule" {
-        condition: "A switchover that is scheduled for later, or waits for its candidate, is removed if its leader is lost meanwhile.",
+        condition: "A switchover is removed if its leader is lost before it has handed over.",
         reason: "Its candidate has no priority in a failover, and members that run Patroni would wait for it.",
         remedy: "Schedule the switchover again if it is still needed.",
     }
@@ -367,12 +368,12 @@ rules! {
         remedy: "`primacy flush CLUSTER switchover` cancels the request. `primacy failover --candidate MEMBER` does not wait.",
     }
     SwitchoverChosen = "switchover.chosen" {
-        condition: "The candidate that an operator chose takes the free leader lock.",
+        condition: "The candidate that an operator or the former leader chose takes the free leader lock.",
         reason: "The operator's choice comes before the race. In quorum mode, the candidate of a switchover still needs the votes.",
         remedy: "None.",
     }
     SwitchoverOtherChosen = "switchover.other-chosen" {
-        condition: "A member leaves the free leader lock to the candidate that an operator chose.",
+        condition: "A member leaves the free leader lock to the candidate that an operator or the former leader chose.",
         reason: "The operator's choice comes before the race.",
         remedy: "If the candidate does not take the lock, `primacy why` prints its reason.",
     }

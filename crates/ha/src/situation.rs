@@ -120,6 +120,7 @@ pub struct Memory {
     /// The wait for the candidates of a switchover.
     pub catch_up: Option<CatchUp>,
     pub postponements: Option<Postponements>,
+    pub handover: Option<crate::Handover>,
     pub fence: FenceState,
     pub watchdog: WatchdogProgress,
     /// Set when the agent is shutting down.
@@ -172,6 +173,7 @@ impl Default for Memory {
             demotion: None,
             catch_up: None,
             postponements: None,
+            handover: None,
             fence: FenceState::default(),
             watchdog: WatchdogProgress::default(),
             shutdown: None,

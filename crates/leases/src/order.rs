@@ -134,6 +134,7 @@ impl<K: Keys> Leases<K> {
             StoreStep::ClearFailover(version) => {
                 KeyWrite::Failover(FailoverRequest::CLEARED.into(), version)
             }
+            StoreStep::WriteFailover(version, text) => KeyWrite::Failover(text, version),
             StoreStep::WriteSync(sync) => KeyWrite::Sync(sync),
             StoreStep::TouchSync(sync) => KeyWrite::TouchSync(sync),
             StoreStep::DeleteSync(version) => KeyWrite::DeleteSync(version),

@@ -6,7 +6,7 @@ use jiff::{Timestamp, civil};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::{Cluster, MemberName, Version, readable_size};
+use crate::{Cluster, Lsn, MemberName, Version, readable_size};
 
 /// The `/failover` key: an operator's request to change the leader. It is a switchover if it names a leader, else a manual failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub struct FailoverRequest {
     pub scheduled_at: Option<ScheduledAt>,
     /// The leader gives up if it expects writes to stop for longer. Patroni ignores the field.
     pub max_downtime: Option<Duration>,
+    /// The leader has stopped, and has seen that the candidate has its WAL up to here. Patroni and releases before 0.6.0 ignore the field.
+    pub handed_over_at: Option<Lsn>,
     /// The version to compare with when clearing it.
     pub version: Version,
 }
@@ -122,7 +124,7 @@ impl FailoverRequest {
     /// Reads the key: JSON, or the legacy `leader:member` and `leader`. `None` when nothing is requested.
     pub fn parse(text: &str, version: Version) -> Option<Self> {
         let name = |name: &str| (!name.is_empty()).then(|| MemberName::from(name));
-        let mut max_downtime = None;
+        let (mut max_downtime, mut handed_over_at) = (None, None);
         let (leader, candidate, site, scheduled_at) = match serde_json::from_str::<Value>(text) {
             Ok(Value::Object(map)) => {
                 let field = |key: &str| map.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -133,6 +135,7 @@ impl FailoverRequest {
                 };
                 let seconds = field("max_downtime").parse().ok();
                 max_downtime = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
+                handed_over_at = field("handed_over_at").parse().ok().map(Lsn);
                 let site = Some(field("site").to_owned()).filter(|site| !site.is_empty());
                 (
                     name(field("leader")),
@@ -154,6 +157,7 @@ impl FailoverRequest {
             candidate,
             scheduled_at,
             max_downtime,
+            handed_over_at,
             version,
         })
     }
@@ -189,6 +193,12 @@ impl FailoverRequest {
             json!(limit.as_secs_f64().to_string()),
         );
         Value::Object(map).to_string()
+    }
+
+    /// Returns the value with which a stopped leader names its successor.
+    pub fn handover_json(leader: &MemberName, successor: &MemberName, position: Lsn) -> String {
+        json!({"leader": leader, "member": successor, "handed_over_at": position.0.to_string()})
+            .to_string()
     }
 
     /// Returns whether the request names the leader that must step down.

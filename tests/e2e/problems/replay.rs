@@ -133,6 +133,57 @@ async fn a_bulk_write_during_the_checkpoint_postpones_the_stop() -> Result<()> {
     cluster.finish(TestCluster::collect([writer]).await?).await
 }
 
+/// After `before_stop`, the stop cannot be postponed, so only the check of the shutdown checkpoint is left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_primary_returns_if_its_successor_lacks_commits() -> Result<()> {
+    let builder = pair().steady().dynamic("synchronous_mode", json!(false));
+    let cluster = builder
+        .postgresql("before_stop", json!("true"))
+        .start()
+        .await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let port = cluster.agents[old].postgres_port;
+    let role = sql::text(port, "SELECT usename::text FROM pg_stat_replication").await?;
+    let command = format!(
+        "switchover --force --candidate {}",
+        cluster.agents[1 - old].name
+    );
+    for is_paused in [false, true] {
+        if is_paused {
+            cluster.control_ok(&["pause", "--wait"]).await?;
+        }
+        let end_checkpoint = freeze(&cluster, old, "checkpointer").await?;
+        let end_stream = async {
+            wait(&cluster, "the checkpoint", async || {
+                let query = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event LIKE 'Checkpoint%' AND query ILIKE '%checkpoint%'";
+                ensure!(sql::text(port, query).await? != "0");
+                contains(&run(&cluster, "list").await?.1, "stopping")
+            })
+            .await?;
+            let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+            execute(
+                &cluster,
+                old,
+                &[&format!("ALTER ROLE {role} NOLOGIN"), terminate],
+            )
+            .await?;
+            writer.wait_progress(cluster.timing.failover()).await?;
+            end_checkpoint();
+            Ok(())
+        };
+        let ((_, text), ()) = tokio::try_join!(run(&cluster, &command), end_stream)?;
+        contains(&text, "has not confirmed the shutdown checkpoint")?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        ensure!(run(&cluster, &format!("{command} --dry-run")).await?.0 != 0);
+        execute(&cluster, old, &[&format!("ALTER ROLE {role} LOGIN")]).await?;
+        ensure!(cluster.wait_healthy().await? == old);
+    }
+    cluster.control_ok(&["resume", "--wait"]).await?;
+    wait_printed(&cluster, &command, "Successfully").await?;
+    cluster.wait_healthy().await?;
+    cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switchover_needs_confirmations_and_the_end_of_a_promise() -> Result<()> {
     let cluster = pair()

@@ -403,8 +403,9 @@ impl Shell {
             &self.configuration.effective().local.name,
             self.machine.global(),
         );
-        let names = (self.machine.view())
-            .and_then(|(cluster, _)| primacy_ha::successors(job, me, cluster, global));
+        let names = (self.machine.view()).and_then(|(cluster, _)| {
+            primacy_ha::successors(job, me, cluster, global, self.machine.memory())
+        });
         StopPolicy {
             hang_timeout: global.primary_hang_timeout,
             successors: match (job, names) {

@@ -52,7 +52,14 @@ pub(super) enum Slot {
 
 const FAILOVER: Slot = Slot::Fields(
     "failover",
-    &["leader", "member", "site", "scheduled_at", "max_downtime"],
+    &[
+        "leader",
+        "member",
+        "site",
+        "scheduled_at",
+        "max_downtime",
+        "handed_over_at",
+    ],
 );
 const SYNC: Slot = Slot::Fields(
     "sync",
@@ -434,7 +441,7 @@ mod tests {
             (
                 "failover",
                 r#"{"member":"b"}"#,
-                json!({"leader": null, "member": "b", "site": null, "scheduled_at": null, "max_downtime": null}),
+                json!({"leader": null, "member": "b", "site": null, "scheduled_at": null, "max_downtime": null, "handed_over_at": null}),
             ),
         ] {
             let slot = Slot::of(key).unwrap();

@@ -6,9 +6,11 @@ use primacy_model::{Cluster, Process};
 
 use super::state::Demotion;
 use crate::decision::{DemotionMode, Job, Step, StopReason, StoreStep};
-use crate::reasons::Reasons;
+use crate::lease::state::Lease;
+use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
+use crate::switchover::handover::Handover;
 
 /// Time for which a former leader stays out of the race. The value is Patroni's, whose members notice a deleted key within a second.
 const HOLD_BACK: Duration = Duration::from_secs(2);
@@ -19,33 +21,39 @@ pub(crate) fn decide(
     cluster: &Cluster,
     demotion: &Demotion,
     why: &mut Reasons,
-) -> Option<Step> {
+) -> RuleResult<Option<Step>> {
     if !demotion.stopped {
-        return None;
+        return Ok(None);
     }
     if demotion.mode.releases() && demotion.released_at.is_none() && cluster.is_led_by(s.me()) {
+        // Without a lease, an earlier release may still take effect.
+        if let Some(handover) = Handover::of(s, cluster).filter(|_| s.lease != Lease::None) {
+            return handover.decide(s, cluster, demotion.shutdown_lsn, why);
+        }
         why.record(
             Rule::DemotionRelease,
             "PostgreSQL has stopped, so the leader key can be released",
         );
         why.summary("released leader key voluntarily");
-        return Some(Step::Store(StoreStep::ReleaseLeader {
+        return Ok(Some(Step::Store(StoreStep::ReleaseLeader {
             optime: demotion.shutdown_lsn,
-        }));
+        })));
     }
     if demotion.mode == DemotionMode::Offline {
-        return None;
+        return Ok(None);
     }
-    let until = demotion.released_at? + HOLD_BACK;
-    if cluster.is_unlocked() && s.now < until {
+    if let Some(until) = demotion.released_at.map(|at| at + HOLD_BACK)
+        && cluster.is_unlocked()
+        && s.now < until
+    {
         why.record(
             Rule::DemotionHoldBack,
             "the key was released: the others race first",
         );
         why.summary("demoted, waiting for the others to take the lock");
-        return Some(Step::WaitUntil(until));
+        return Ok(Some(Step::WaitUntil(until)));
     }
-    None
+    Ok(None)
 }
 
 /// Returns the step that starts a demotion.

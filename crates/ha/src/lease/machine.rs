@@ -327,6 +327,12 @@ impl Machine {
             shutdown_lsn: None,
             released_at: None,
         });
+        let catch_up = self
+            .memory
+            .catch_up
+            .as_ref()
+            .filter(|_| mode == DemotionMode::Graceful);
+        self.memory.handover = catch_up.and_then(crate::CatchUp::handover);
         self.memory.divergence.demoted();
     }
 }

@@ -242,6 +242,11 @@ impl Machine {
         self.note_need_for_archive();
         self.note_commit_mode();
         self.memory.catch_up = CatchUp::next(&self.situation(None, now, wall));
+        if let Some(handover) = &mut self.memory.handover
+            && self.memory.demotion.is_some_and(|it| it.stopped)
+        {
+            handover.stopped_at.get_or_insert(now);
+        }
         self.hold_archive(now);
         let promise = self.memory.failsafe.promise.as_ref();
         let promised = self

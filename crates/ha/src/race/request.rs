@@ -13,7 +13,7 @@ use crate::decision::{Step, StoreStep};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::switchover;
+use crate::switchover::{self, handover};
 
 /// Returns whether this member wins under a request that no leader can carry out, or `None` if the other rules decide.
 pub(super) fn manual_failover(
@@ -22,6 +22,9 @@ pub(super) fn manual_failover(
     request: &FailoverRequest,
     why: &mut Reasons,
 ) -> RuleResult<Option<bool>> {
+    if handover::awaits_former_leader(s, cluster, request, why) {
+        return Ok(Some(false));
+    }
     if let Some(candidate) = &request.candidate {
         if candidate == s.me() {
             if !may_win(s, cluster, request, candidate) {
@@ -31,7 +34,7 @@ pub(super) fn manual_failover(
                 );
                 return Ok(Some(false));
             }
-            why.record(Rule::SwitchoverChosen, "an operator chose me");
+            why.record(Rule::SwitchoverChosen, "the request names me");
             if !needs_votes(s, cluster, request) {
                 return Ok(Some(true));
             }
@@ -93,7 +96,7 @@ pub(super) fn manual_failover(
             {
                 why.record(
                     Rule::SwitchoverOtherChosen,
-                    format!("an operator chose {candidate}, and it can take over"),
+                    format!("the request names {candidate}, and it can take over"),
                 );
                 return Ok(Some(false));
             }
@@ -110,8 +113,7 @@ pub(super) fn manual_failover(
         return Ok(Some(false));
     }
     if request.leader.as_ref() == Some(s.me()) {
-        let excluded = request.candidate.as_ref();
-        if switchover::anybody_can_take_over(s, cluster, excluded, why)? {
+        if switchover::has_substitute(s, cluster, request, why)? {
             why.record(
                 Rule::SwitchoverHandedOver,
                 "I released the lock for a switchover, and another member can take it",
@@ -173,31 +175,32 @@ pub(super) fn drop_schedule(
     Some(Step::Store(StoreStep::ClearFailover(request.version)))
 }
 
-/// Drops a switchover whose leader was lost while it waited. The leader accepted writes meanwhile, so the candidate may lack commits that
-/// another member has. A leader that hands over publishes the end of its wait before it releases the lock.
+/// Drops a switchover whose leader was lost before the handover. The candidate may lack commits that another member has.
 pub(super) fn drop_abandoned(
     s: &Situation<'_>,
     cluster: &Cluster,
     why: &mut Reasons,
 ) -> Option<Step> {
     let request = cluster.failover.as_ref()?;
-    let (leader, candidate) = (request.leader.as_ref()?, request.candidate.as_ref()?);
-    if s.global.pause || s.is_primary() {
+    let leader = request.leader.as_ref()?;
+    if request.handed_over_at.is_some() || s.global.pause || s.is_primary() {
         return None;
     }
     let member = cluster
         .member(leader)
         .or_else(|| s.last_healthy?.member(leader))?;
-    // The checkpoint and the drain publish no wait. A leader that has released its lock keeps its member key.
+    let would_hand_over =
+        handover::guards_switchovers(member) && s.global.standby_cluster.is_none();
+    // Release 0.5.0 publishes the end of its wait before it releases the lock, and then keeps its member key.
     let was_preparing = member.data.awaits_candidates
         && member.data.state == Some(primacy_model::State::Stopping)
         && cluster.member(leader).is_none();
-    if member.data.switchover_wait.is_none() && !was_preparing {
+    if !would_hand_over && member.data.switchover_wait.is_none() && !was_preparing {
         return None;
     }
     why.record(
         Rule::SwitchoverStaleSchedule,
-        format!("{leader} lost the lock while the switchover waited for {candidate}"),
+        format!("{leader} lost the lock before it could hand it over"),
     );
     why.summary("dropping the switchover: the leader is gone, and the candidate was not ready");
     Some(Step::Store(StoreStep::ClearFailover(request.version)))

@@ -37,6 +37,8 @@ pub struct Replay {
     pub backlog: u64,
     /// Replay waits for something that a promotion ends: a delay, a pause, a query, or the rest of a record.
     pub is_held: bool,
+    /// `recovery_min_apply_delay` is set, so no wait ends the hold.
+    pub is_delayed: bool,
     pub rates: Option<ReplayRates>,
 }
 
@@ -65,6 +67,7 @@ impl Replay {
         Replay {
             backlog,
             is_held,
+            is_delayed: wal.apply_delay.is_some(),
             rates,
         }
     }
@@ -76,13 +79,17 @@ impl Replay {
             backlog: pair("received_location", "replayed_location")
                 .map_or(0, |(end, at)| end.saturating_sub(at)),
             is_held: xlog["paused"] == true || xlog["replay_held"] == true,
+            is_delayed: xlog["replay_delayed"] == true,
             rates: pair("replay_rate", "receive_rate")
                 .map(|(replayed, received)| ReplayRates { replayed, received }),
         }
     }
 
-    /// Adds the fields that Patroni lacks to the object `xlog`, if there is a backlog.
+    /// Adds the fields that Patroni lacks to the object `xlog`, if there is a backlog or a delay.
     pub fn add_to(&self, xlog: &mut Value) {
+        if self.is_delayed {
+            xlog["replay_delayed"] = json!(true);
+        }
         match self.rates {
             _ if self.backlog < PAGE || xlog["paused"] == true => {}
             _ if self.is_held => xlog["replay_held"] = json!(true),
@@ -126,6 +133,12 @@ impl Replay {
         let gain = rates.replayed.saturating_sub(rates.received);
         // A smaller difference is noise.
         (gain > (rates.replayed / 10).max(self.least_progress() / 4)).then(|| self.time_at(gain))
+    }
+
+    /// Returns whether replay works, and yet the backlog grows by more than 2 % per second.
+    pub(crate) fn is_growing(&self) -> bool {
+        let rates = self.rates.filter(|it| self.is_busy() && it.replayed > 0);
+        rates.is_some_and(|it| it.received.saturating_sub(it.replayed) > self.backlog / 50)
     }
 
     /// Returns whether replay is held with a backlog that may take long. Its rate is unknown until it continues.

@@ -240,6 +240,7 @@ fn race_replaced_primary_can_be_chosen() {
         driver.cluster.failover = Some(FailoverRequest {
             site: None,
             max_downtime: None,
+            handed_over_at: None,
             leader: leader.map(Into::into),
             candidate: Some(candidate.into()),
             scheduled_at: None,

@@ -48,7 +48,7 @@ pub(crate) fn decide(
     );
     let (fails_over, reason) = match compare(s, cluster, left) {
         Err(obstacle) => (false, obstacle),
-        Ok(_) if !switchover::anybody_can_take_over(s, cluster, None, why)? => {
+        Ok(_) if !switchover::anybody_can_take_over(s, cluster, why)? => {
             (false, "but no member can take over".into())
         }
         Ok(_) if s.global.synchronous_mode_strict && !successor_has_standby(s, cluster) => (

@@ -53,7 +53,7 @@ pub(crate) fn decide(
         return Ok(None);
     }
     why.record(Rule::HangNoResponse, compared(">="));
-    if !anybody_can_take_over(s, cluster, None, why)? {
+    if !anybody_can_take_over(s, cluster, why)? {
         why.summary(format!(
             "PostgreSQL hangs ({probe}), and no member can take over: {} keeps the leader lock",
             s.me()

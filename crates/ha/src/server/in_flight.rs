@@ -12,6 +12,7 @@ use crate::operation::state::PendingOperation;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
+use crate::switchover::handover::Handover;
 use crate::{follow, switchover};
 
 /// Maximum time to wait for a standby that starts without the upstream that it should have. Most starts take a tenth of it.
@@ -35,10 +36,21 @@ pub(crate) fn decide(
     }
     let owner = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
 
-    if let Job::Stop {
-        reason: StopReason::Demotion(mode),
-        ..
-    } = &job.job
+    let handover = Handover::of(s, cluster);
+    if let Some(handover) = handover
+        && owner
+        && job.shutdown_lsn.is_some()
+        && hang::stop_is_stuck(s).is_none()
+        && let Some(step) = handover.decide(s, cluster, job.shutdown_lsn, why)?
+    {
+        return Ok(step);
+    }
+
+    if handover.is_none()
+        && let Job::Stop {
+            reason: StopReason::Demotion(mode),
+            ..
+        } = &job.job
         && mode.releases()
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None

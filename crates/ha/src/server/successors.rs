@@ -4,6 +4,7 @@ use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_model::{Cluster, Member, MemberName};
 
 use crate::decision::{DemotionMode, Job, StopReason};
+use crate::situation::Memory;
 
 /// Returns the members of which one needs all WAL of the server that this job stops. `None` unless the job hands the leader lock over.
 pub fn successors(
@@ -11,28 +12,28 @@ pub fn successors(
     me: &MemberName,
     cluster: &Cluster,
     global: &GlobalConfig,
+    memory: &Memory,
 ) -> Option<Vec<MemberName>> {
-    let request = match job {
+    let candidate = cluster
+        .failover
+        .as_ref()
+        .and_then(|it| it.candidate.as_ref());
+    match job {
         _ if !cluster.is_led_by(me) => return None,
         Job::Stop {
             reason: StopReason::Demotion(DemotionMode::Graceful),
             ..
-        } => cluster.failover.as_ref(),
+        } => {
+            if let Some(name) = candidate.or(memory.handover.as_ref().map(|it| &it.successor)) {
+                return Some(vec![name.clone()]);
+            }
+        }
         // The candidate of a pending request may win the race without a comparison, so every standby needs all WAL.
         Job::Stop {
             reason: StopReason::Shutdown,
             ..
-        } if cluster
-            .failover
-            .as_ref()
-            .is_none_or(|it| it.candidate.is_none()) =>
-        {
-            None
-        }
+        } if candidate.is_none() => {}
         _ => return None,
-    };
-    if let Some(candidate) = request.and_then(|it| it.candidate.clone()) {
-        return Some(vec![candidate]);
     }
     let needs_sync = global.synchronous_mode != SynchronousMode::Off && cluster.sync.is_active();
     let may_lead = |it: &&Member| {

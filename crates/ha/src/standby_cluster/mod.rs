@@ -72,10 +72,7 @@ pub(crate) fn give_up(
         Some(PendingOperation::Reinitialize { .. })
     ) {
         "an operator asked for a new copy"
-    } else if is_stuck
-        && !s.global.pause
-        && switchover::anybody_can_take_over(s, cluster, None, why)?
-    {
+    } else if is_stuck && !s.global.pause && switchover::anybody_can_take_over(s, cluster, why)? {
         "my WAL has diverged, and cannot be rewound now"
     } else {
         return Ok(None);

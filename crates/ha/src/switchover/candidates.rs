@@ -28,14 +28,24 @@ pub(crate) fn refusal(s: &Situation<'_>, cluster: &Cluster) -> Option<Reason> {
     why.reasons.pop().filter(|_| !is_possible)
 }
 
-/// Whether any member could take over now, whatever was requested, not counting `excluded`.
+/// Whether any member could take over now, whatever was requested.
 pub(crate) fn anybody_can_take_over(
     s: &Situation<'_>,
     cluster: &Cluster,
-    excluded: Option<&MemberName>,
     why: &mut Reasons,
 ) -> RuleResult<bool> {
-    possible_for(s, cluster, None, excluded, None, why)
+    possible_for(s, cluster, None, None, None, why)
+}
+
+/// Whether a member could take over in place of the request's candidate, without losing WAL that was handed over.
+pub(crate) fn has_substitute(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    why: &mut Reasons,
+) -> RuleResult<bool> {
+    let position = request.handed_over_at.filter(|it| *it > Lsn::ZERO);
+    possible_for(s, cluster, None, request.candidate.as_ref(), position, why)
 }
 
 pub(super) fn possible_for(

@@ -1,32 +1,32 @@
-//! Lets the candidates of a switchover get ready while the primary still accepts writes.
+//! Lets the successor of a switchover get ready while the primary still accepts writes.
 //!
 //! The leader needs only the positions that Patroni reports too. It keeps all its other duties meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{
-    Cluster, FailoverRequest, Lsn, MemberName, SwitchoverWait, Version, WalStatus,
-};
+use primacy_model::{FailoverRequest, Lsn, MemberName, SwitchoverWait, Version, WalStatus};
 
-use super::candidates::possible_for;
-use super::{Due, due};
+use super::handover::Handover;
+use super::{Due, due, successor};
 use crate::forecast::Forecast;
 use crate::race::state::PeerReport;
-use crate::reasons::Reasons;
 use crate::replay::{Replay, ReplayMeter};
-use crate::sites;
 use crate::situation::{Memory, Situation, StoreView};
 use crate::time::Moment;
 
 /// Minimum time to wait for a backlog that does not shrink. A longer wait would let it grow.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same if the successor reports a growing backlog. Its rates may stem from a bulk write that has just ended.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the slow rest of a backlog that has halved. VACUUM follows a bulk write, and its WAL may replay slower than clients write.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time for which blocked replay does not count as a standstill. It is the default of `max_standby_streaming_delay`.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a candidate that confirms no WAL, or has stopped responding. A slow disk delays it for less.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for which a member that confirms no WAL remains the successor, if there is another one.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two passes of a long wait.
@@ -58,8 +58,9 @@ pub struct CatchUp {
     /// When a member could last take over.
     possible_at: Moment,
     candidates: BTreeMap<MemberName, Progress>,
+    successor: Option<MemberName>,
     pub(super) verdict: Verdict,
-    /// The stop is postponed if the candidates fall behind again before the signal.
+    /// The stop is postponed if the successor falls behind again before the signal.
     pub(crate) may_postpone: bool,
 }
 
@@ -85,7 +86,7 @@ struct Progress {
     /// The smallest distance, and its time.
     nearest: (u64, Moment),
     first_blocked_at: Option<Moment>,
-    /// `None` if the candidate has never been seen to stream from this server.
+    has_walsender: bool,
     confirmed: Option<Lsn>,
     unconfirmed_since: Option<Moment>,
 }
@@ -108,44 +109,26 @@ impl CatchUp {
             return None;
         }
         let known = s.memory.catch_up.clone().filter(|it| it.is_for(request));
-        let Some(peers) = s.peers else { return known };
+        if s.peers.is_none() {
+            return known;
+        }
         let new = || CatchUp {
             request: request.version,
             since: s.now,
             possible_at: s.now,
             candidates: BTreeMap::new(),
+            successor: None,
             verdict: Verdict::Ready,
             may_postpone: false,
         };
         let postponed = Postponements::of(s.memory, request);
         // The WAL that has postponed a stop may exceed `maximum_lag_on_failover` for a moment.
         let known = known.or_else(|| (postponed > 0).then(new));
-        let is_possible = |request: &FailoverRequest| {
-            possible_for(
-                s,
-                cluster,
-                Some(request),
-                None,
-                None,
-                &mut Reasons::default(),
-            )
-            .unwrap_or(false)
-        };
-        if !is_possible(request) {
+        let mut able = successor::able(s, cluster, request);
+        if able.is_empty() {
             let verdict = Verdict::Wait(SwitchoverWait::Candidate);
             return known.map(|it| CatchUp { verdict, ..it });
         }
-        let able: Vec<_> = peers
-            .iter()
-            .filter(|(name, _)| request.candidate.as_ref().is_none_or(|it| it == *name))
-            .filter(|(name, _)| {
-                is_possible(&FailoverRequest {
-                    candidate: Some((*name).clone()),
-                    ..request.clone()
-                })
-            })
-            .filter_map(|(name, report)| Some((name, report.as_ref()?)))
-            .collect();
         let mut state = known.unwrap_or_else(new);
         state.possible_at = s.now;
         for &(name, report) in &able {
@@ -154,21 +137,32 @@ impl CatchUp {
                 .or_insert_with(|| Progress::new(s.now))
                 .observe(name, report, s.wal(), s.now);
         }
+        let is_stalled =
+            |name: &MemberName| state.candidates[name].is_silent_for(STALL_TIMEOUT, s.now);
+        successor::rank(s, cluster, &mut able, is_stalled);
+        let (name, report) = able[0];
+        state.successor = Some(name.clone());
         state.verdict = match postponed > MAX_POSTPONEMENTS {
             true => Verdict::Refuse(format!(
                 "the candidate fell behind {postponed} times just before the stop, so its replay may exceed max_downtime"
             )),
-            false => state.judge(s, cluster, request, &able),
+            false => state.judge(name, report, request, s.now),
         };
-        // The stop sees only its own standbys. A held backlog would postpone each stop, because only the promotion ends the hold.
-        let can_catch_up = |(name, it): &(&MemberName, &PeerReport)| {
-            state.candidates[*name].confirmed.is_some()
-                && (!it.replay.is_held || it.replay.backlog < Replay::MIN_BACKLOG)
-        };
+        // Postpone only for a direct standby whose replay can advance. Blocked replay resumes only at promotion.
+        let can_catch_up = state.candidates[name].has_walsender
+            && !report.replay.is_delayed
+            && (!report.replay.is_held || report.replay.backlog < Replay::MIN_BACKLOG);
         state.may_postpone = state.verdict == Verdict::Ready
             && (postponed < MAX_POSTPONEMENTS || request.max_downtime.is_some())
-            && able.iter().any(can_catch_up);
+            && can_catch_up;
         Some(state)
+    }
+
+    pub(crate) fn handover(&self) -> Option<Handover> {
+        Some(Handover {
+            successor: self.successor.clone()?,
+            stopped_at: None,
+        })
     }
 
     pub(super) fn is_for(&self, request: &FailoverRequest) -> bool {
@@ -191,41 +185,7 @@ impl CatchUp {
         now + now.since(self.since).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 
-    /// Returns the worst verdict of the candidates that may win the race.
     fn judge(
-        &self,
-        s: &Situation<'_>,
-        cluster: &Cluster,
-        request: &FailoverRequest,
-        able: &[(&MemberName, &PeerReport)],
-    ) -> Verdict {
-        let judged = able.iter().map(|&(name, report)| {
-            let is_preferred = sites::is_preferred(s, cluster, report.site.as_ref());
-            // Only an agent that has measured its own lag leaves the lock to another candidate.
-            let yields = report.replay.rates.is_some() && !report.replay.time().is_zero();
-            let verdict = self.judge_one(name, report, request, s.now);
-            let has_wal = !self.candidates[name].is_silent(s.now);
-            (
-                (
-                    has_wal,
-                    is_preferred,
-                    report.tags.failover_priority(),
-                    !yields,
-                ),
-                verdict,
-            )
-        });
-        let severity = |verdict: &Verdict| match verdict {
-            Verdict::Ready => 0,
-            Verdict::Futile(_) => 1,
-            Verdict::Refuse(_) => 2,
-            Verdict::Wait(_) => 3,
-        };
-        let worst = judged.max_by_key(|(rank, verdict)| (*rank, severity(verdict)));
-        worst.map_or(Verdict::Ready, |(_, verdict)| verdict)
-    }
-
-    fn judge_one(
         &self,
         name: &MemberName,
         report: &PeerReport,
@@ -233,7 +193,7 @@ impl CatchUp {
         now: Moment,
     ) -> Verdict {
         let (progress, member) = (&self.candidates[name], name.clone());
-        if progress.is_silent(now) {
+        if progress.is_silent_for(SILENCE_TIMEOUT, now) {
             // The shutdown would wait for `wal_sender_timeout`, and the candidate would then lack commits.
             return Verdict::Refuse(format!(
                 "{name} has confirmed no WAL for {} s",
@@ -244,10 +204,14 @@ impl CatchUp {
         let has_halved = progress.first.is_some_and(|it| replay.backlog <= it / 2);
         let timeout = match has_halved && replay.is_behind() && !replay.time().is_zero() {
             true => TAIL_TIMEOUT,
+            false if report.replay.is_growing() && progress.first < Some(replay.backlog) => {
+                GROWTH_TIMEOUT
+            }
             false => SHRINK_TIMEOUT,
         };
         // A burst of writes must not undo a long wait.
-        let may_shrink = now.since(nearest_at) < timeout + nearest_at.since(self.since) / 2;
+        let may_shrink = !replay.is_delayed
+            && now.since(nearest_at) < timeout + nearest_at.since(self.since) / 2;
         if (replay.is_blocked() || replay.is_behind() && !progress.keeps_up) && may_shrink {
             return Verdict::Wait(SwitchoverWait::Replay {
                 member,
@@ -286,14 +250,15 @@ impl Progress {
             first: None,
             nearest: (u64::MAX, now),
             first_blocked_at: None,
+            has_walsender: false,
             confirmed: None,
             unconfirmed_since: None,
         }
     }
 
-    fn is_silent(&self, now: Moment) -> bool {
+    fn is_silent_for(&self, time: Duration, now: Moment) -> bool {
         self.unconfirmed_since
-            .is_some_and(|since| now.since(since) >= SILENCE_TIMEOUT)
+            .is_some_and(|since| now.since(since) >= time)
     }
 
     fn observe(
@@ -305,12 +270,11 @@ impl Progress {
     ) {
         let senders = own.iter().flat_map(|it| &it.senders);
         let senders = senders.filter(|it| name.matches_application_name(&it.application_name));
-        let confirmed = senders
-            .filter_map(|it| it.flush_lsn)
-            .max()
-            .max(self.confirmed);
-        // The shutdown sends the rest of the WAL only to a standby that streams from this server.
-        let flushed = confirmed.and(own).map(|it| it.flush_lsn);
+        let sent = senders.filter_map(|it| it.flush_lsn).max();
+        self.has_walsender = sent.is_some();
+        // A cascaded standby has only its own report, and so has a standby whose stream has ended.
+        let confirmed = sent.or(Some(report.position)).max(self.confirmed);
+        let flushed = own.map(|it| it.flush_lsn);
         let confirms =
             confirmed >= flushed || self.confirmed.is_some() && confirmed > self.confirmed;
         self.unconfirmed_since = (!confirms).then(|| self.unconfirmed_since.unwrap_or(now));

@@ -2,6 +2,8 @@
 
 pub(crate) mod candidates;
 pub(crate) mod catch_up;
+pub(crate) mod handover;
+pub(crate) mod successor;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +22,7 @@ use crate::server::hang;
 use crate::server::in_flight::only_candidates;
 use crate::situation::Situation;
 
-pub(crate) use candidates::{anybody_can_take_over, failover_is_possible, refusal};
+pub(crate) use candidates::{anybody_can_take_over, failover_is_possible, has_substitute, refusal};
 
 /// Time between checks while a switchover waits for a hung server.
 const HANG_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,6 +78,10 @@ pub(crate) fn leader_side(
         why.summary("manual failover: demoting myself");
         return Ok(Some(hang::give_up(s)));
     }
+    // Only a primary writes a shutdown checkpoint, so the promotion comes first.
+    if request.is_switchover() && !s.is_primary() && s.global.standby_cluster.is_none() {
+        return Ok(None);
+    }
     match catch_up.map(|it| &it.verdict) {
         Some(Verdict::Wait(wait)) => {
             why.record(
@@ -86,7 +92,7 @@ pub(crate) fn leader_side(
         }
         Some(Verdict::Refuse(text)) => {
             why.record(Rule::SwitchoverCatchUp, text.clone());
-            return clear(why, "the switchover would stop writes for too long".into());
+            return clear(why, "the candidate is not ready".into());
         }
         Some(Verdict::Futile(text)) => why.record(Rule::SwitchoverCatchUp, text.clone()),
         Some(Verdict::Ready) | None => {}

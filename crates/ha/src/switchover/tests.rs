@@ -1,10 +1,13 @@
 //! Switchovers and failovers that an operator requests.
 
+mod handover;
+
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::SynchronousMode;
-use primacy_model::{Lsn, ScheduledAt, Timeline, Version};
+use primacy_model::{Lsn, ScheduledAt, Tags, Timeline, Version};
+use serde_json::json;
 
 use crate::tests::world::{POSITION, World, slow_replay};
 use crate::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
@@ -241,7 +244,7 @@ fn switchover_catch_up_lasts_while_the_backlog_shrinks() {
     assert_eq!(end_of_wait(failover, shrinks), (0, true));
 
     let to_any = || World::of("pg1").failover(Some("pg1"), None);
-    assert_eq!(end_of_wait(to_any(), shrinks), (60, true));
+    assert_eq!(end_of_wait(to_any(), shrinks), (0, true));
     assert_eq!(
         end_of_wait(to_any(), |_, it| it.replay = slow_replay(60)),
         (0, true)
@@ -334,6 +337,7 @@ fn a_small_backlog_behind_a_query_postpones_no_stop() {
     report.unwrap().replay = crate::Replay {
         backlog: 300_000,
         is_held: true,
+        is_delayed: false,
         rates: None,
     };
     assert!(!w.inspect(crate::CatchUp::next).unwrap().may_postpone);
@@ -364,4 +368,66 @@ fn a_switchover_ends_with_a_leader_that_is_lost_during_its_drain() {
     assert_ne!(world.step(), CLEARED);
     world.cluster.members.remove(0);
     assert_eq!(world.step(), CLEARED);
+}
+
+#[test]
+fn switchover_catch_up_refuses_a_candidate_without_a_stream() {
+    assert_eq!(
+        end_of_wait(to_pg2(), |_, it| it.position = Lsn(HERE - 800)),
+        (10, false)
+    );
+    let cascaded =
+        |second: u64, it: &mut crate::PeerReport| it.position = Lsn(HERE - 800 + 8 * second);
+    assert_eq!(end_of_wait(to_pg2(), cascaded), (1, true));
+}
+
+#[test]
+fn switchover_catch_up_waits_neither_for_a_delay_nor_for_a_growing_backlog() {
+    let delayed = |_, it: &mut crate::PeerReport| {
+        (it.replay.backlog, it.replay.is_held, it.replay.is_delayed) = (40 << 20, true, true)
+    };
+    assert_eq!(end_of_wait(to_pg2(), delayed), (0, true));
+    let grows = |second: u64, it: &mut crate::PeerReport| {
+        it.replay.backlog = (20 + 3 * second) << 20;
+        it.replay.rates = Some(crate::replay::ReplayRates {
+            replayed: 2 << 20,
+            received: 5 << 20,
+        });
+    };
+    assert_eq!(end_of_wait(to_pg2(), grows), (1, true));
+}
+
+#[test]
+fn the_leader_and_the_forecast_choose_the_same_successor() {
+    let check = |expected: &str, change: fn(&mut crate::PeerReport)| {
+        let mut w = asked(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+        change(
+            w.peers
+                .as_mut()
+                .and_then(|it| it.get_mut("pg2")?.as_mut())
+                .unwrap(),
+        );
+        let handover = w.inspect(crate::CatchUp::next).unwrap().handover().unwrap();
+        let forecast =
+            crate::Forecast::successors(&w.cluster, &w.global, w.peers.as_ref().unwrap(), None);
+        assert_eq!(
+            [handover.successor.as_str(), forecast[0].as_str()],
+            [expected; 2]
+        );
+    };
+    check("pg2", |_| ());
+    check("pg3", |it| it.replay.is_delayed = true);
+    check("pg3", |it| {
+        (it.replay.is_held, it.replay.backlog) = (true, 10 << 20)
+    });
+    check("pg3", |it| it.replay = slow_replay(60));
+    check("pg3", |it| {
+        it.tags = Tags::from_json(&json!({"replicatefrom": "pg3"}))
+    });
+    check("pg2", |it| {
+        (it.tags, it.replay) = (
+            Tags::from_json(&json!({"failover_priority": 2})),
+            slow_replay(60),
+        )
+    });
 }

@@ -133,7 +133,7 @@ fn every_refusal_in_a_race_states_its_values() {
         (
             race(&[("pg3", Some(HERE))]).failover(None, Some("pg3")),
             Rule::SwitchoverOtherChosen,
-            "an operator chose pg3, and it can take over",
+            "the request names pg3, and it can take over",
         ),
     ] {
         refused(&world, rule, text);

@@ -185,6 +185,7 @@ impl World {
             candidate: candidate.map(Into::into),
             site: None,
             max_downtime: None,
+            handed_over_at: None,
             scheduled_at: None,
             version: Version(9),
         });
@@ -404,6 +405,7 @@ pub(crate) fn slow_replay(megabytes: u64) -> crate::Replay {
     crate::Replay {
         backlog: megabytes << 20,
         is_held: false,
+        is_delayed: false,
         rates: Some(crate::ReplayRates {
             replayed: 1 << 20,
             received: 0,

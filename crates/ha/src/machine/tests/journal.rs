@@ -79,7 +79,7 @@ fn a_state_that_returns_within_ten_minutes_is_recorded_again() {
             entry.kind == JournalKind::Wait
                 && texts
                     .into_iter()
-                    .any(|text| text.contains("an operator chose pg3"))
+                    .any(|text| text.contains("the request names pg3"))
         };
         starts.push(
             journaled(&driver)

@@ -173,6 +173,7 @@ fn switchover_by_schedule_starts_on_time() {
     driver.cluster.failover = Some(FailoverRequest {
         site: None,
         max_downtime: None,
+        handed_over_at: None,
         leader: Some("pg1".into()),
         candidate: Some("pg2".into()),
         scheduled_at: Some(ScheduledAt::At {

@@ -1,0 +1,126 @@
+//! pg1 has stopped for a switchover to pg2, with its shutdown checkpoint at `END`.
+
+use std::time::Duration;
+
+use primacy_model::{ControlState, FailoverRequest, Lsn, Role, State, Version};
+
+use super::{CLEARED, HERE};
+use crate::leader::state::Demotion;
+use crate::tests::world::{NOW, World};
+use crate::{DemotionMode, Handover, Job, Rule, Step, StoreStep};
+
+const END: Lsn = Lsn(HERE + 800);
+
+fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> World {
+    let world = World::of("pg1")
+        .stopped(ControlState::ShutDown)
+        .failover(Some("pg1"), None);
+    world
+        .peers(&[("pg2", position), ("pg3", Some(END.0))])
+        .with(|w| {
+            (w.memory.role, w.memory.state) = (Role::Demoted, State::Stopped);
+            w.memory.demotion = Some(Demotion {
+                mode: DemotionMode::Graceful,
+                stopped: true,
+                shutdown_lsn: checkpoint,
+                released_at: None,
+            });
+            w.memory.handover = Some(Handover {
+                successor: "pg2".into(),
+                stopped_at: Some(NOW - Duration::from_secs(seconds_ago)),
+            });
+        })
+}
+
+fn written(step: Step) -> FailoverRequest {
+    let Step::Store(StoreStep::WriteFailover(Version(9), text)) = step else {
+        panic!("{step}")
+    };
+    FailoverRequest::parse(&text, Version(10)).unwrap()
+}
+
+#[test]
+fn switchover_position_is_recorded_before_the_lock_is_released() {
+    let mut world = stopped(0, Some(END), Some(END.0));
+    let request = written(world.because(Rule::SwitchoverPosition));
+    assert_eq!(
+        (&request.candidate, request.handed_over_at),
+        (&Some("pg2".into()), Some(END))
+    );
+    world.cluster.failover = Some(request);
+    assert_eq!(
+        world.step(),
+        Step::Store(StoreStep::ReleaseLeader { optime: Some(END) })
+    );
+}
+
+#[test]
+fn the_leader_leads_again_if_its_successor_lacks_the_checkpoint() {
+    for position in [Some(HERE), None] {
+        assert!(matches!(
+            stopped(2, Some(END), position).step(),
+            Step::WaitUntil(_)
+        ));
+        let mut world = stopped(3, Some(END), position);
+        assert_eq!(world.because(Rule::SwitchoverInvalid), CLEARED);
+        world.cluster.failover = None;
+        assert!(matches!(
+            world.because(Rule::StartReadOnly),
+            Step::StartJob(Job::Start { .. })
+        ));
+    }
+    let paused = stopped(3, Some(END), Some(HERE)).with(|w| w.global.pause = true);
+    assert_eq!(written(paused.step()).candidate, Some("pg1".into()));
+}
+
+#[test]
+fn only_a_synchronous_standby_or_a_failover_needs_no_checkpoint() {
+    let unclean = || stopped(0, None, Some(HERE));
+    assert_eq!(unclean().step(), CLEARED);
+    assert_eq!(
+        written(unclean().sync("pg1", &["pg2"]).step()).candidate,
+        Some("pg2".into())
+    );
+    assert_eq!(
+        unclean().failover(None, Some("pg2")).step(),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+}
+
+fn racing(me: &str, release: Option<&str>, handed_over_at: Option<Lsn>) -> World {
+    World::unlocked(me)
+        .failover(Some("pg1"), Some("pg2"))
+        .silence()
+        .with(|w| {
+            w.cluster.members = World::of(me).cluster.members;
+            w.cluster.members[0].data.release = release.map(Into::into);
+            w.cluster.failover.as_mut().unwrap().handed_over_at = handed_over_at;
+        })
+}
+
+fn acquires(world: &World) -> bool {
+    matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }))
+}
+
+#[test]
+fn a_substitute_without_the_checkpoint_waits_until_the_former_leader_is_lost() {
+    let substitute = |end| racing("pg3", Some("0.6.0"), Some(end));
+    assert!(acquires(&substitute(Lsn(HERE))));
+    assert!(!acquires(&substitute(END)));
+    assert!(acquires(
+        &substitute(END).with(|w| drop(w.cluster.members.remove(0)))
+    ));
+    assert!(acquires(&substitute(END).with(|w| {
+        w.memory.race.unlocked_since = Some(NOW - w.global.ttl)
+    })));
+}
+
+#[test]
+fn only_an_older_leader_hands_over_without_a_position() {
+    for release in [None, Some("0.5.0")] {
+        assert!(acquires(&racing("pg2", release, None)));
+    }
+    for release in ["0.6.0", "0.10.1", "1.0.0-rc1"] {
+        assert_eq!(racing("pg2", Some(release), None).step(), CLEARED);
+    }
+}
