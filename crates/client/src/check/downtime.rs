@@ -50,7 +50,7 @@ pub(super) fn whole_seconds(time: Duration) -> u64 {
 }
 
 impl Facts<'_> {
-    fn report_of(&self, name: &MemberName) -> Option<PeerReport> {
+    pub(super) fn report_of(&self, name: &MemberName) -> Option<PeerReport> {
         PeerReport::from_json(&self.of(name)?.status)
     }
 

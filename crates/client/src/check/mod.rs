@@ -13,6 +13,7 @@ mod routers;
 mod sites;
 mod store;
 mod surroundings;
+mod switchover;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -177,12 +178,12 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     }
     let problems = cluster.triage(causes::without_consequences(problems));
     let is_failover_lossless = facts.is_synchronous() && facts.commits_wait();
-    // A switchover begins with a clean shutdown, which sends all WAL to the standbys.
     let exceptions = match is_failover_lossless && !is_switchover {
         true => facts.exceptions(&forecast),
         false => Vec::new(),
     };
-    let is_lossless = is_switchover || is_failover_lossless && exceptions.is_empty();
+    let is_lossless = chosen.is_some_and(|it| facts.is_switchover_lossless(it))
+        || is_failover_lossless && exceptions.is_empty();
     let settings = cluster.config.as_ref().map(|it| &it.value);
     let standbys = facts.needed_standbys(&forecast, &problems, is_switchover);
     let mut report = Report {
@@ -599,7 +600,10 @@ impl Facts<'_> {
         if is_switchover && self.of(leader).is_none() {
             return Failover::Fails(format!("the leader {leader} does not respond"));
         }
-        if is_switchover && let Some(text) = hang_advice(cluster, Some(candidate)) {
+        if is_switchover
+            && let Some(text) =
+                hang_advice(cluster, Some(candidate)).or_else(|| self.missing_stream(candidate))
+        {
             return Failover::Fails(text);
         }
         // Any of the winners may be the fastest. A member that could not follow another, or knows of a gap in the archive, can still lead.

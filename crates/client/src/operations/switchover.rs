@@ -4,6 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use jiff::Timestamp;
+use primacy_ha::Rule;
 use primacy_model::{Cluster, Member, MemberName};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
@@ -12,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{Outcome, Status};
 use crate::http::REQUEST_TIMEOUT;
 use crate::members::leader;
+use crate::observe::journals::journal_of;
 use crate::{Remote, Target, global_config};
 
 /// Time between two reads of the store during a request. Most switchovers end before the first one.
@@ -163,11 +166,17 @@ pub async fn request(
             ),
         )
     };
+    let began = Timestamp::now();
     let mut outcome = tokio::select! {
         outcome = send(remote, plan, CATCH_UP_TIMEOUT) => outcome,
         outcome = watch => outcome,
     };
-    if let Some(wait) = last_wait.filter(|_| outcome.status == Status::Refused) {
+    if outcome.status == Status::Refused
+        && outcome.code == Some(503)
+        && let Some(reason) = refusal(remote, leader, began).await
+    {
+        outcome.text += &format!(": {}", crate::escape::line(&reason));
+    } else if let Some(wait) = last_wait.filter(|_| outcome.status == Status::Refused) {
         outcome.text += &format!(
             ": it ended after a wait, whose last report was \"{wait}\". `primacy why` prints the reason"
         );
@@ -175,6 +184,21 @@ pub async fn request(
         outcome.text += ". `primacy why` prints the reason";
     }
     outcome
+}
+
+/// Returns why the leader has removed a request since then. Its response is Patroni's, which has no reason.
+async fn refusal(remote: &Remote, leader: &Member, since: Timestamp) -> Option<String> {
+    let journal = journal_of(remote, leader, None).await.ok()?;
+    let since = since.checked_add(journal.ahead).ok()?;
+    let mut recent = journal.records.iter().rev().take_while(|it| it.at >= since);
+    let record = recent.find(|record| {
+        record
+            .reasons
+            .iter()
+            .any(|it| it.rule == Rule::SwitchoverInvalid.id())
+    })?;
+    let texts: Vec<&str> = record.reasons.iter().map(|it| it.text.as_str()).collect();
+    Some(texts.join("; "))
 }
 
 /// Sends the request to the leader, or else to the candidate. Falls back to `/failover` for old Patroni versions.

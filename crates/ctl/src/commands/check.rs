@@ -144,11 +144,12 @@ pub(super) async fn judge_switchover(
     site: Option<String>,
 ) -> Report {
     let facts = collect(remote, target, cluster, Depth::Thorough).await;
-    let of_site = (cluster.members.iter())
-        .filter(|it| site.is_some() && it.data.site == site && !cluster.is_led_by(&it.name))
-        .min_by_key(|it| facts.forecast(Some(&it.name)).winners.is_empty());
-    let chosen = chosen.or(of_site.map(|it| it.name.clone()));
-    let candidate = chosen.or_else(|| facts.forecast(None).winners.into_iter().next());
+    // If no member of the site can take over, any of them shows a reason.
+    let any = (cluster.members.iter())
+        .find(|it| site.is_some() && it.data.site == site && !cluster.is_led_by(&it.name));
+    let candidate = chosen
+        .or_else(|| facts.successors(site.clone()).into_iter().next())
+        .or(any.map(|it| it.name.clone()));
     Report {
         is_switchover: true,
         ..judge(&facts, candidate.as_ref()).settled()

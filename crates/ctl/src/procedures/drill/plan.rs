@@ -1,8 +1,8 @@
 //! Whether a drill may start, and what it will do.
 
-use primacy_client::check::Failover;
+use primacy_client::check::{Failover, judge};
 use primacy_client::http::REQUEST_TIMEOUT;
-use primacy_client::observe::facts::examine;
+use primacy_client::observe::facts::{Depth, collect};
 use primacy_client::operations::overrides::Setting;
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
@@ -72,7 +72,8 @@ impl Plan {
                 target.scope
             )));
         }
-        let check = examine(remote, target, &cluster, candidate).await.settled();
+        let facts = collect(remote, target, &cluster, Depth::Thorough).await;
+        let check = judge(&facts, candidate).settled();
         (report.check, report.check_text) = (check.json(), check.text());
         let (best, is_lossless) = match &check.failover {
             Failover::Works {
@@ -89,16 +90,15 @@ impl Plan {
             refuse!("`primacy check` reports a critical problem");
         }
         let leader = suitable_leader(&cluster, options).map_err(Failure::Refused)?;
-        if options.max_downtime.is_some() && !options.kill && candidate.is_none() {
-            let switchover = examine(remote, target, &cluster, Some(best)).await;
-            switchover
-                .require_downtime(options.max_downtime)
-                .map_err(Failure::Refused)?;
-        } else {
-            check
-                .require_downtime(options.max_downtime)
-                .map_err(Failure::Refused)?;
-        }
+        let successors = facts.successors(None);
+        let best = candidate
+            .or(successors.first().filter(|_| !options.kill))
+            .unwrap_or(best);
+        let downtime = match options.kill {
+            true => check.require_downtime(options.max_downtime),
+            false => judge(&facts, Some(best)).require_downtime(options.max_downtime),
+        };
+        downtime.map_err(Failure::Refused)?;
         if options.kill && !is_lossless && !options.allow_data_loss {
             if !check.exceptions.is_empty() {
                 let list = check.exceptions.join(", ");
@@ -117,7 +117,7 @@ impl Plan {
         }
         Ok(Plan {
             leader: leader.clone(),
-            candidate: candidate.unwrap_or(best).clone(),
+            candidate: best.clone(),
             check_text: check.text(),
             cluster,
         })

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::Timestamp;
-use primacy_client::check::Failover;
+use primacy_client::check::{Failover, judge};
 use primacy_client::long_operation::Kind;
-use primacy_client::observe::facts::examine;
+use primacy_client::observe::facts::{Depth, collect, examine};
 use primacy_client::operations::overrides::Overrides;
-use primacy_client::operations::{switchover, synchronous};
+use primacy_client::operations::{Status, switchover, synchronous};
 use primacy_model::{Member, MemberName, ProblemKind};
 
 use self::plan::{Plan, Selection, Step};
@@ -240,14 +240,22 @@ async fn choose_candidate(
     let mut obstacle = "no suitable standby is synchronous".to_owned();
     let mut candidates = plan::candidates(snapshot);
     candidates.retain(|it| wanted.is_none_or(|name| *name == it.name));
+    let facts = collect(
+        &site.remote,
+        &site.target,
+        &snapshot.cluster,
+        Depth::Thorough,
+    )
+    .await;
+    let successors = facts.successors(None);
+    candidates.sort_by_key(|member| {
+        successors
+            .iter()
+            .position(|it| *it == member.name)
+            .unwrap_or(usize::MAX)
+    });
     for candidate in candidates {
-        let report = examine(
-            &site.remote,
-            &site.target,
-            &snapshot.cluster,
-            Some(&candidate.name),
-        )
-        .await;
+        let report = judge(&facts, Some(&candidate.name));
         match (report.require_downtime(limit), report.failover) {
             (_, Failover::Fails(reason)) | (Err(reason), _) => obstacle = reason,
             _ => return Ok(candidate.clone()),
@@ -350,7 +358,7 @@ impl Rolling<'_> {
         wanted: Option<&MemberName>,
     ) -> Result<(), String> {
         let Site { remote, target, .. } = self.site;
-        let choice = wait_for(&self.progress, self.timeout, async || {
+        let choose = async || {
             let snapshot = Snapshot::read(self.site).await?;
             if snapshot.leader()?.0.name != *leader {
                 return Ok(None);
@@ -358,14 +366,27 @@ impl Rolling<'_> {
             let candidate =
                 choose_candidate(self.site, &snapshot, wanted, self.max_downtime).await?;
             Ok(Some((snapshot.cluster, candidate)))
-        });
-        if let Some((cluster, candidate)) = choice.await? {
+        };
+        let deadline = tokio::time::Instant::now() + self.timeout;
+        while let Some((cluster, candidate)) =
+            wait_for(&self.progress, self.timeout, &choose).await?
+        {
             let plan = switchover::Plan::switch_to(&cluster, candidate, self.max_downtime);
             let progress = |text: &str| report(&self.progress, text);
             let timeout = tokio::time::sleep(self.timeout);
             let outcome =
                 switchover::request(remote, target, &cluster, &plan, progress, timeout).await;
-            progress(&switchover::confirmation(outcome)?);
+            // A restarted standby may take its synchronous role back just after the choice.
+            let is_outdated = outcome.status == Status::Refused
+                && tokio::time::Instant::now() < deadline
+                && remote
+                    .read(target)
+                    .await
+                    .is_ok_and(|it| it.sync.standbys != cluster.sync.standbys);
+            if !is_outdated {
+                progress(&switchover::confirmation(outcome)?);
+                break;
+            }
         }
         Ok(())
     }

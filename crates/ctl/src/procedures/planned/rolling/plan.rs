@@ -220,7 +220,7 @@ fn require_synchronous(snapshot: &Snapshot, count: usize) -> Result<(), String> 
     Ok(())
 }
 
-/// Returns the standbys to which a switchover is allowed, the best one first.
+/// Returns the standbys to which a switchover is allowed.
 pub(super) fn candidates(snapshot: &Snapshot) -> Vec<&Member> {
     let is_asynchronous = snapshot.global.synchronous_mode == SynchronousMode::Off;
     let may_lead = |it: &&Member| {
@@ -228,14 +228,7 @@ pub(super) fn candidates(snapshot: &Snapshot) -> Vec<&Member> {
             && !it.data.tags.nostream()
             && (is_asynchronous || snapshot.cluster.sync.has_standby(&it.name))
     };
-    let mut candidates: Vec<_> = snapshot.standbys().filter(may_lead).collect();
-    candidates.sort_by_key(|it| {
-        (
-            std::cmp::Reverse(it.data.tags.failover_priority()),
-            it.data.has_replay_lag,
-        )
-    });
-    candidates
+    snapshot.standbys().filter(may_lead).collect()
 }
 
 /// Returns the standby during whose restart all commits wait.
