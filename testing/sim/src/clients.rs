@@ -33,6 +33,8 @@ pub(crate) struct Clients {
     pub(crate) acknowledged: BTreeMap<Branch, u64>,
     /// The position on each branch up to which commits must survive.
     pub(crate) guaranteed: BTreeMap<Branch, u64>,
+    /// The switchover for whose end the clients wait.
+    pub(crate) switchover: Option<invariants::lossless_switchover::Stop>,
 }
 
 impl Clients {
@@ -173,6 +175,7 @@ impl World {
     /// A server takes writes from now on.
     pub(crate) fn became_primary(&mut self, node: NodeId) {
         invariants::one_version::accepts_writes(self, node);
+        self.clients.switchover = None;
         invariants::no_lost_commit::became_primary(self, node);
         invariants::false_alarm::became_primary(self, node);
         self.reverts.unpublished.take_if(|it| it.writer != node);

@@ -115,6 +115,8 @@ pub enum What {
     SlowStart,
     /// A standby receives and confirms WAL, but does not replay it.
     StallReplay,
+    /// A firewall ends a standby's stream, and rejects new ones. Its agent stays reachable.
+    RejectStream,
     /// A standby replays 1 MB per second.
     SlowReplay,
     /// A primary writes so many megabytes at once.
@@ -630,6 +632,7 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
         What::FillWal => count_fault(&mut world.servers[node].wal_full, begins),
         What::SlowStart => count_fault(&mut world.servers[node].slow_start, begins),
         What::StallReplay => world.stall_replay(node, begins),
+        What::RejectStream => world.reject_stream(node, begins),
         What::SlowReplay => count_fault(&mut world.servers[node].replay.faults, begins),
         What::BulkWrite(megabytes) if begins => world.write_bulk(node, *megabytes),
         What::BulkWrite(_) => {}
@@ -756,7 +759,7 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
     }
 }
 
-fn count_fault(counter: &mut u32, begins: bool) {
+pub(crate) fn count_fault(counter: &mut u32, begins: bool) {
     *counter = if begins {
         *counter + 1
     } else {
@@ -846,6 +849,7 @@ fn kind(what: &What) -> &'static str {
         What::StoreFull => "store full",
         What::SlowStart => "start slow",
         What::StallReplay => "replay stalled",
+        What::RejectStream => "stream rejected",
         What::SlowReplay => "replay slow",
         What::BulkWrite(_) => "bulk write",
         What::CrashBackend => "backend crashed",

@@ -386,6 +386,7 @@ impl World {
             // A long checkpoint stands for a bulk write, with which the candidate falls behind again.
             if is_optional && delay > Duration::from_millis(1_700) && world.servers[node].writable()
             {
+                world.clients.switchover = None;
                 return world.done(run, JobReport::StopPostponed);
             }
             world.stop_server(node, mode == StopMode::Fast);

@@ -368,6 +368,7 @@ impl World {
             let branch = self.branch_of(node);
             self.clients.guaranteed.retain(|of, _| *of <= branch);
         } else {
+            invariants::lossless_switchover::leader_taken(self, node);
             invariants::bounded_loss::leader_taken(self, node);
         }
         invariants::last_copy::used(self, node, "a leader's");

@@ -207,6 +207,19 @@ const THEMES: &[Theme] = &[
         storm: switchover_without_leader,
     },
     Theme {
+        name: "switchover-without-stream",
+        weight: 3,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.6) {
+                set(plan, "synchronous_mode", json!(false));
+            }
+            if rng.random_bool(0.5) {
+                plan.tags = Some((1, json!({"replicatefrom": crate::world::World::name(0)})));
+            }
+        },
+        storm: switchover_without_stream,
+    },
+    Theme {
         name: "slow-replay",
         weight: 3,
         prepare: |plan, rng| {
@@ -965,6 +978,34 @@ fn slow_replay(storm: &mut Storm<'_>) {
         let later = whole_millis(storm.begin + at + storm.between(0.0, 20.0));
         let fault = draw_fault(storm.rng, later, storm.nodes);
         storm.faults.push(fault);
+    }
+}
+
+/// Streams end just before or during a switchover, and a standby may fail while the lock passes to it.
+fn switchover_without_stream(storm: &mut Storm<'_>) {
+    storm.add(0.0, 8.0, Target::Leader, What::BusyClients);
+    let candidate = Some(storm.rng.random_range(0..storm.nodes));
+    let what = storm.one_of(&[
+        What::ScheduledSwitchover,
+        What::Switchover { candidate },
+        What::Switchover { candidate: None },
+    ]);
+    storm.add(3.0, 1.0, Target::Leader, what);
+    for node in 0..storm.nodes {
+        if storm.rng.random_bool(0.5) {
+            let (at, lasts) = (storm.between(2.0, 5.0), storm.between(1.0, 30.0));
+            storm.add(at, lasts, Target::Node(node), What::RejectStream);
+        }
+    }
+    if storm.rng.random_bool(0.5) {
+        let what = storm.one_of(&[
+            What::KillNode,
+            What::CutFromStore,
+            What::SilenceApi,
+            What::SlowNetwork,
+        ]);
+        let at = storm.between(3.0, 6.0);
+        storm.add(at, 20.0, Target::Other(0), what);
     }
 }
 

@@ -58,7 +58,13 @@ pub(super) fn healed(world: &World) -> Result<(), String> {
         if node == leader {
             server.writable()
         } else {
-            server.answers() && !server.is_primary() && server.streams_from() == Some(leader)
+            let upstream = world.nodes[node]
+                .tags
+                .replicatefrom()
+                .and_then(World::node_of);
+            server.answers()
+                && !server.is_primary()
+                && server.streams_from() == upstream.or(Some(leader))
         }
     };
     match (0..world.nodes.len()).find(|node| !is_whole(*node)) {

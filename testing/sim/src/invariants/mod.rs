@@ -7,6 +7,7 @@ pub(crate) mod false_alarm;
 pub(crate) mod host_stays_up;
 pub(crate) mod last_copy;
 pub(crate) mod liveness;
+pub(crate) mod lossless_switchover;
 pub(crate) mod no_lost_commit;
 pub(crate) mod one_version;
 pub(crate) mod published_first;
@@ -47,6 +48,7 @@ macro_rules! invariants {
 invariants! {
     SingleWriter "single-writer",
     NoLostCommit "no-lost-commit",
+    LosslessSwitchover "lossless-switchover",
     SealKept "seal-kept",
     LocalCommits "local-commits",
     DeposedLeavesSync "deposed-leaves-sync",

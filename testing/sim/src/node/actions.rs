@@ -107,6 +107,7 @@ impl World {
                 {
                     match mode {
                         DemotionMode::Graceful => {
+                            crate::invariants::lossless_switchover::demoted(self, node);
                             crate::invariants::ready_successor::switches_over(self, node)
                         }
                         _ => failsafe_return::demoted(self, node, &format!("demotion, {mode:?}")),

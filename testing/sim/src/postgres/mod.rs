@@ -62,6 +62,8 @@ pub(crate) struct Server {
     pub(crate) slow_start: u32,
     /// Where the replay of a standby has stalled. It matters after a restart, when PostgreSQL reports only this position.
     replay_stalled_at: Option<(Branch, u64)>,
+    /// The number of firewalls that reject the stream to this standby.
+    stream_rejections: u32,
     pub(crate) replay: replay::SlowReplay,
     /// The server is frozen by SIGSTOP or hung storage.
     pub(crate) hung: u32,

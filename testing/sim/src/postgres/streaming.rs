@@ -47,6 +47,16 @@ impl World {
         }
     }
 
+    pub(crate) fn reject_stream(&mut self, node: NodeId, begins: bool) {
+        let server = &mut self.servers[node];
+        crate::faults::count_fault(&mut server.stream_rejections, begins);
+        if begins && let Some(receiver) = server.running.as_mut().and_then(|it| it.receiver.take())
+        {
+            self.sender_lost(receiver.from, node, receiver.connection);
+            self.connect(node);
+        }
+    }
+
     pub(crate) fn has_standby_signal(&self, node: NodeId) -> bool {
         self.servers[node].disk.standby_signal
     }
@@ -103,7 +113,9 @@ impl World {
                 world.connected(node, upstream, connection)
             });
         }
-        let reached = self.network.connects(node, upstream) && self.servers[upstream].answers();
+        let reached = self.servers[node].stream_rejections == 0
+            && self.network.connects(node, upstream)
+            && self.servers[upstream].answers();
         let (mine, theirs) = (&self.servers[node].disk, &self.servers[upstream].disk);
         let fits = self
             .history
