@@ -1,6 +1,6 @@
 //! Reports why the data of a member is not used, and what an operator can do.
 
-use primacy_model::ProblemKind;
+use primacy_model::{DataDirectory, ProblemKind};
 
 use super::{Advice, Choice};
 use crate::decision::Job;
@@ -13,6 +13,7 @@ impl Machine {
     /// Returns why this member keeps data that the cluster does not use, or why its data may not lead.
     pub fn data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
         self.reason_to_keep_data(scope)
+            .or_else(|| self.half_rewound_problem(scope))
             .or_else(|| self.reset_problem(scope))
             .or_else(|| self.restore_problem(scope))
             .or_else(|| self.lost_wal_problem(scope))
@@ -32,6 +33,16 @@ impl Machine {
             advice.choice.recovering.push(self.local.name.clone());
         }
         Some(advice)
+    }
+
+    fn half_rewound_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
+        let (DataDirectory::HalfRewound(cause), None) = (&self.server.data_directory, &self.job)
+        else {
+            return None;
+        };
+        let me = &self.local.name;
+        let text = format!("{me} is not started: {cause}. Run `primacy reinit {scope} {me}`");
+        Some((ProblemKind::Diverged, text))
     }
 
     fn reset_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {

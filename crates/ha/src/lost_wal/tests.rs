@@ -60,6 +60,19 @@ fn problem(driver: &Driver) -> Option<ProblemKind> {
 }
 
 #[test]
+fn an_interrupted_rewind_is_a_problem_with_a_remedy() {
+    let mut world = World::of("pg2").stopped(ControlState::ShutDown);
+    world.server.data_directory = primacy_model::DataDirectory::HalfRewound("the cause".into());
+    let mut driver = Driver::starting(world);
+    driver.pass_time(CYCLE, |_| false);
+    let text = "pg2 is not started: the cause. Run `primacy reinit demo pg2`";
+    assert_eq!(
+        driver.machine.data_problem("demo"),
+        Some((ProblemKind::Diverged, text.into()))
+    );
+}
+
+#[test]
 fn data_lost_wal_of_a_leader_releases_the_lock() {
     let later_timeline =
         |w: &mut World| w.cluster.status.flushed.as_mut().unwrap().timeline = Timeline(2);
