@@ -106,7 +106,7 @@ const RENAMED: [(&str, &str); 3] = [
 ];
 
 /// Documented variable names that have no effect, each with its remedy.
-const MISNAMED: [(&str, &str); 3] = [
+const MISNAMED: [(&str, &str); 2] = [
     (
         "POSTGRESQL_BIN_IS_READY",
         "its name is PATRONI_POSTGRESQL_BIN_PG_ISREADY",
@@ -115,7 +115,6 @@ const MISNAMED: [(&str, &str); 3] = [
         "RETRIABLE_HTTP_CODES",
         "its name is PATRONI_KUBERNETES_RETRIABLE_HTTP_CODES",
     ),
-    ("CONSUL_SCHEME", "set scheme in the section consul"),
 ];
 
 impl Environment {

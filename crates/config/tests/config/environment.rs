@@ -280,7 +280,11 @@ fn some_are_read_only_beside_others_or_under_another_name() {
         ),
         (&[("POSTGRESQL_BIN_IS_READY", "x")], json!({}), 1),
         (&[("RETRIABLE_HTTP_CODES", "500")], json!({}), 1),
-        (&[("CONSUL_SCHEME", "https")], json!({}), 1),
+        (
+            &[("CONSUL_SCHEME", "https")],
+            json!({"consul": {"scheme": "https"}}),
+            0,
+        ),
         (&[("RESTAPI_THREAD_POOL_SIZE", "9")], json!({}), 0),
         (&[("CITUS_HOST", "h")], json!({}), 0),
         (&[("FOO_PORT", "5")], json!({"foo": {"port": 5}}), 0),
