@@ -183,7 +183,13 @@ fn a_shutdown_waits_for_the_members_that_may_take_over() {
         let Step::StartJob(stop) = crate::leader::demotion::demote_within(mode, None) else {
             panic!()
         };
-        crate::successors(&stop, &"pg1".into(), &world.cluster, &world.global)
+        crate::successors(
+            &stop,
+            &"pg1".into(),
+            &world.cluster,
+            &world.global,
+            &world.memory,
+        )
     };
     let switchover = |candidate| World::of("pg1").failover(Some("pg1"), candidate);
     for (world, expected) in [
