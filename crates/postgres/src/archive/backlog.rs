@@ -187,7 +187,7 @@ impl Server {
         adopted: bool,
         until: &OperationLimit,
     ) -> Result<(), Error> {
-        let Ok(_archiving) = ARCHIVING.try_lock() else {
+        let Ok(_archiving) = tokio::time::timeout_at(until.deadline, ARCHIVING.lock()).await else {
             return Ok(());
         };
         let control = self.control_file(until.deadline).await?;
