@@ -66,7 +66,8 @@ impl Remote {
             .filter(|it| it.is_embedded || it.responding() > 0);
         let divided = |it: &Majority| {
             let text = format!(
-                "{} of {} members of the store respond, but no majority confirms a read. Check their logs, and the network between them",
+                "{} of {} members of the store respond, but no majority confirms a read ({error}). If that lasts, check their logs, \
+                 and the network between them",
                 it.responding(),
                 it.members.len()
             );

@@ -146,10 +146,11 @@ impl RaftClient {
     /// Why there is nothing to recover, or nothing to recover from.
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
         let answers = self.outside.probe(deadline).await;
-        let remains = recovery::remains(self.outside.heir.as_deref(), &answers)?;
+        let mut remains = recovery::remains(self.outside.heir.as_deref(), &answers)?;
         let (store, limit) = (self.store(), Instant::now() + recovery::TRIAL_TIMEOUT);
-        if remains.has_majority && store.read(recovery::TRIAL_PREFIX, limit).await.is_ok() {
-            return Err(recovery::WORKS.into());
+        if remains.has_majority {
+            let trial = store.read(recovery::TRIAL_PREFIX, limit).await;
+            remains.obstacle = Some(trial.err().ok_or(recovery::WORKS)?.to_string());
         }
         Ok(remains)
     }

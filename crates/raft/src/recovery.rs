@@ -45,7 +45,9 @@ pub struct Remains {
     /// Members that do not respond, or have lost their files.
     pub lost: Vec<String>,
     /// A majority responds. It may still be unable to decide, because of an old file, a failed disk, or a firewall.
-    pub has_majority: bool,
+    pub(crate) has_majority: bool,
+    /// Why that majority has confirmed no read.
+    pub obstacle: Option<String>,
     /// Empty if no host has data.
     pub(crate) group: String,
 }
@@ -86,6 +88,7 @@ pub(crate) fn remains(heir: Option<&str>, answers: &[Standing]) -> Result<Remain
                 .map(|it| it.0)
                 .collect(),
             has_majority: false,
+            obstacle: None,
             group: String::new(),
         }),
         (_, Some(membership)) => assess(&membership, &standings),
@@ -147,6 +150,7 @@ fn assess(
         others,
         lost,
         has_majority: configs.iter().all(has_majority),
+        obstacle: None,
         group,
     })
 }

@@ -118,9 +118,9 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         true => "all other hosts".into(),
         false => lost.join(", "),
     };
-    if remains.has_majority {
+    if let Some(obstacle) = &remains.obstacle {
         context.print(format!(
-            "A majority of the store responds, but confirms no read. The logs of its hosts name the cause: remove that if you can. \
+            "A majority of the store responds, but confirms no read ({obstacle}). Remove the cause, or wait for its end. \
              Otherwise {survivor} can continue alone with its own data. All changes that it has not received are then lost."
         ))?;
     } else if remains.has_data() {

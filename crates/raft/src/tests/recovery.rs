@@ -131,7 +131,7 @@ async fn a_majority_that_responds_but_cannot_decide_is_recovered() {
     group.start(1).await;
     let client = group.client();
     let remains = client.remains(soon()).await.unwrap();
-    assert!(remains.has_majority);
+    assert!(remains.obstacle.is_some());
     assert_eq!(remains.survivor, group.addrs[0]);
     client.recover(&remains, soon()).await.unwrap();
     assert_eq!(get(&*group.store(1), "/k").await.as_deref(), Some("kept"));
