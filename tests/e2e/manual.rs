@@ -74,6 +74,11 @@ async fn join_of_hosts_with_a_standby_or_a_service_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn starts_without_a_volume_or_with_damaged_files_as_root() -> Result<()> {
+    follow(&["tests/manual/boots.md"], false).await
+}
+
+#[tokio::test]
 async fn rights_and_loss_of_a_site_as_root() -> Result<()> {
     follow(&["tests/manual/second-site.md"], false).await
 }

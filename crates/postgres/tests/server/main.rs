@@ -9,6 +9,7 @@ mod following;
 mod hanging;
 mod life;
 mod names;
+mod power_cuts;
 mod recovering;
 mod restoring;
 mod rewinding;
