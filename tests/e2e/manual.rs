@@ -144,6 +144,11 @@ async fn abandoned_operations_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn damaged_pages_with_newest_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/damaged-pages.md"], false).await
+}
+
+#[tokio::test]
 async fn restore_tests_and_damage_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/restore-tests.md"], false).await
 }
