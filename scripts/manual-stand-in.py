@@ -79,6 +79,9 @@ def start(unit):
     nice = unit_settings.get("LimitNICE")
     if nice:
         command = ["nice", "-n", str(int(nice[0]) - os.nice(0)), *command]
+    if SUPERVISES:
+        # `ssh` keeps the workstation's uptime.
+        command = ["nsenter", "--target", "1", "--time", *command]
     log = open(f"/var/log/{unit}.log", "ab")
 
     def spawn() -> subprocess.Popen[bytes]:

@@ -49,6 +49,8 @@ HOSTS = {"pg1": "10.0.0.11", "pg2": "10.0.0.12", "pg3": "10.0.0.13", "client": "
 MEMBERS = ["pg1", "pg2", "pg3"]
 # Maximum time in seconds to wait for a condition or an output.
 TIMEOUT = 90
+# The uptime at which a host with a disk starts its services. Other hosts have the uptime of this machine.
+BOOT_SECONDS = 20
 
 EXAMPLE_TIME = "2026-01-31 14:30+01"
 
@@ -129,8 +131,10 @@ class Hosts:
     def start(self, name, address):
         files = WORK / name
         files.mkdir(exist_ok=True)
+        offset = BOOT_SECONDS - int(time.monotonic())
+        clocks = ["--time", f"--boottime={offset}", f"--monotonic={offset}"] if name in self.disks else []
         process = subprocess.Popen(
-            ["unshare", "--mount", "--net", "--uts", "--pid", "--ipc", "--fork", "--kill-child", "bash", "-c", BOOT, name, files,
+            ["unshare", *clocks, "--mount", "--net", "--uts", "--pid", "--ipc", "--fork", "--kill-child", "bash", "-c", BOOT, name, files,
              self.tools],
             stdin=subprocess.DEVNULL, stdout=open(files / "console", "w"), stderr=subprocess.STDOUT)
         wait_for(f"{name} to start", lambda: children(process.pid))

@@ -138,7 +138,8 @@ impl Life {
             })
             .await?;
         }
-        Ok(())
+        // Even the first step then has a commit to lose.
+        self.writer().await.map(drop)
     }
 }
 

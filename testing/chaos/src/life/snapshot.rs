@@ -10,15 +10,13 @@ pub(super) struct Snapshot {
     node: Node,
     /// The other hosts of that time. The host can learn what has happened only while one of these is in service.
     known: Vec<Node>,
-    is_sole_voter: bool,
 }
 
 impl Life {
-    pub(super) async fn take_snapshot(&mut self, node: Node, voters: &[Node]) -> Result<()> {
+    pub(super) async fn take_snapshot(&mut self, node: Node) -> Result<()> {
         self.snapshot = Some(Snapshot {
             node,
             known: Node::without(&self.nodes, &[node]),
-            is_sole_voter: voters == [node],
         });
         self.hosts.take_snapshot(node.host).await
     }
@@ -29,11 +27,11 @@ impl Life {
             .take_if(|it| !serves(&it.node) || !it.known.iter().any(serves));
     }
 
-    /// The store must have another copy. Also, the only voter of two hosts must start alone, so it cannot notice its age without a link.
-    pub(super) fn can_roll_back(&self, variant: Variant, calm: &Calm) -> bool {
-        self.snapshot.as_ref().is_some_and(|it| {
-            calm.voters != [it.node] && (variant == Variant::Plain || !it.is_sole_voter)
-        })
+    /// The store must have another copy.
+    pub(super) fn can_roll_back(&self, calm: &Calm) -> bool {
+        self.snapshot
+            .as_ref()
+            .is_some_and(|it| calm.voters != [it.node])
     }
 
     pub(super) async fn roll_back(&mut self, variant: Variant) -> Result<()> {

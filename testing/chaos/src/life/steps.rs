@@ -64,7 +64,7 @@ impl Life {
             Kind::Cut(Work::Failover | Work::Salvage | Work::Rewind) => {
                 node == leader && calm.report["failover"]["works"] == true
             }
-            Kind::RollBack => node == leader && self.can_roll_back(step.variant, calm),
+            Kind::RollBack => node == leader && self.can_roll_back(calm),
             Kind::LoseZone => members().any(|it| it.zone != node.zone),
             Kind::Recover => is_member && calm.voters != [node],
             Kind::Reboot | Kind::Stop | Kind::Crash | Kind::Lose | Kind::Silence => true,
@@ -131,10 +131,10 @@ impl Life {
                 let voters = self.shut_down_all(node, calm).await?;
                 self.boot_all(node, step.variant, &voters).await?;
             }
-            Kind::Snapshot => self.take_snapshot(node, &calm.voters).await?,
+            Kind::Snapshot => self.take_snapshot(node).await?,
             Kind::ColdSnapshot => {
                 let voters = self.shut_down_all(node, calm).await?;
-                self.take_snapshot(node, &voters).await?;
+                self.take_snapshot(node).await?;
                 self.boot_all(node, step.variant, &voters).await?;
             }
             Kind::RollBack => self.roll_back(step.variant).await?,
