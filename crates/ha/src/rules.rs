@@ -237,6 +237,12 @@ rules! {
         reason: "Consumers of the slots would miss changes if this member led.",
         remedy: "None. Slots become complete while the member follows a primary.",
     }
+    RaceRecoveredStore = "race.recovered-store" {
+        condition: "After `store recover`, only a running primary keeps the leader lock. Any other member waits for `ttl` if there are \
+                    other members, and for as long as one of them reports a later timeline or none.",
+        reason: "The recovered copy may be older than the last failover.",
+        remedy: "Start PostgreSQL on all remaining members. If none leads then, run the failover that `primacy list` names.",
+    }
     RaceUnconfirmedLock = "race.unconfirmed-lock" {
         condition: "A standby that finds the leader key in its name, without the result of a race, releases the key and races again.",
         reason: "The response to its request was lost, or the store was restored from a backup. Other members may have led since.",

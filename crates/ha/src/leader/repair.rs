@@ -3,6 +3,7 @@
 use primacy_model::{Cluster, Initialize, SyncState};
 
 use crate::decision::{InitializePrecondition, Step, StoreStep};
+use crate::race::recovered_store;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -40,6 +41,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         );
         why.summary("writing the dynamic configuration");
         return Some(write_config(cluster));
+    }
+    if recovered_store::has_inherited_lock(s, cluster) {
+        return recovered_store::release(s, why);
     }
     if s.memory.sync.write_outcome_unknown && s.wants_sync() && cluster.sync.has_leader(s.me()) {
         why.record(

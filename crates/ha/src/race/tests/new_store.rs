@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, Status, SyncState, SystemIdentifier,
+    Timeline, Version,
 };
 
 use crate::tests::world::{NOW, World, system};
@@ -206,4 +207,46 @@ fn data_repair_keys_without_a_leader() {
         w.cluster.initialize = Initialize::Done(other);
     });
     assert_eq!(foreign.step(), Step::Wait);
+}
+
+fn recovered(world: World) -> World {
+    world
+        .sync("pg1", &["pg2"])
+        .silence()
+        .with(|w| w.cluster.sync.is_recovered = true)
+}
+
+#[test]
+fn race_recovered_store_leaves_the_lock_only_to_a_running_primary() {
+    let clears_mark = |world: World| matches!(world.step(), Step::Store(StoreStep::WriteSync(it)) if !it.is_recovered);
+    let stopped = || recovered(World::of("pg1").stopped(ControlState::InProduction));
+    assert_eq!(
+        stopped().because(Rule::RaceRecoveredStore),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+    assert!(clears_mark(recovered(World::of("pg1"))));
+    assert!(clears_mark(
+        stopped().with(|w| w.memory.race.sync_version = Some(Version(1)))
+    ));
+}
+
+#[test]
+fn race_recovered_store_waits_for_the_timelines_of_all_members() {
+    let beside = |timeline: Option<u32>, age: Duration| {
+        recovered(World::unlocked("pg2")).with(|w| {
+            w.cluster.members.retain(|it| it.name.as_str() != "pg1");
+            w.cluster.members[1].data.timeline = timeline.map(Timeline);
+            w.memory.race.unlocked_since = Some(NOW - age);
+        })
+    };
+    assert!(acquires(&beside(Some(1), TTL)));
+    for (timeline, age) in [(Some(2), TTL), (None, TTL), (Some(1), TTL / 2)] {
+        assert!(!acquires(&beside(timeline, age)));
+        assert!(acquires(
+            &beside(timeline, age).with(|w| w.cluster.members.truncate(1))
+        ));
+        assert!(acquires(
+            &beside(timeline, age).with(|w| w.memory.race.is_operator_candidate = true)
+        ));
+    }
 }
