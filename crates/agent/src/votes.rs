@@ -10,6 +10,7 @@ use anyhow::{Result, anyhow};
 use primacy_client::global_config;
 use primacy_config::local::RaftSection;
 use primacy_dcs::{ClusterStore, Host, Roster, Seats, StoreMemberState, VoteChange};
+use primacy_postgres::Server;
 use primacy_raft::{Observer, RaftClient, RaftConfig, RaftNode};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -30,6 +31,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time by which the question for the quorum delays a stop. It allows for two probes of a silent host.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for the checkpoints before the vote ends. systemd allows a minute until the shutdown begins and extends that.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Votes {
     keeper: Arc<Keeper>,
@@ -75,12 +78,16 @@ impl Votes {
     ///
     /// Otherwise the last member would use the last moment of the quorum to continue alone, for the few seconds of its lease. After a
     /// shutdown of all hosts in turn, no majority could then start without that member.
-    pub(crate) async fn prepare_stop(&self) {
+    pub(crate) async fn prepare_stop(&self, server: &Server) {
         if let Ok(Ok(true)) = timeout(PREPARATION_TIMEOUT, self.keeper.must_end_vote_first()).await
         {
             tracing::warn!(
                 "stopping this agent ends the quorum of the store, so writes stop until a majority of the voters runs again"
             );
+            // Without the store, a primary must stop within the rest of its lease. A failure only makes that less likely.
+            let _ = server
+                .shorten_shutdown_checkpoint(within(CHECKPOINT_TIMEOUT))
+                .await;
             self.keeper.node.stop();
         }
     }

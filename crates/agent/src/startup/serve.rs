@@ -189,7 +189,7 @@ pub(super) async fn serve(
         store,
         registrar,
         coordinator_group,
-        server,
+        server: server.clone(),
         version,
         peers,
         contact,
@@ -209,7 +209,7 @@ pub(super) async fn serve(
     shell.serve(api);
     let prepare_stop = async {
         if let Some(votes) = votes {
-            votes.prepare_stop().await;
+            votes.prepare_stop(&server).await;
         }
     };
     let (exit, logging) = shell
