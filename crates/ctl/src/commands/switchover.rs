@@ -296,11 +296,13 @@ async fn fragile_quorum(
         tokio::join!(Majority::of(store, deadline), Roster::read(store, deadline));
     let majority = majority?;
     let mut text = quorum_warning(&indispensable_hosts(cluster, &majority))?;
-    let may_vote = roster
+    let is_next =
+        |name: &str| candidate.map_or(!cluster.is_led_by(name), |it| it.name.as_str() == name);
+    let hosts = roster.map(|it| it.hosts).unwrap_or_default();
+    let vote_follows = hosts
         .iter()
-        .flat_map(|it| &it.hosts)
-        .filter(|it| !it.was_removed);
-    if majority.members.len() == 1 && may_vote.count() > 1 && !global_config(cluster).pause {
+        .any(|it| is_next(it.label()) && !it.was_removed);
+    if majority.members.len() == 1 && vote_follows && !global_config(cluster).pause {
         let next = candidate.map_or("the new leader", |it| it.name.as_str());
         text += &format!(
             ". The only vote follows the leader within seconds, and writes then depend on {next}"
