@@ -1,7 +1,7 @@
 //! Settles the votes in the store after a host has joined, or has changed its address or site.
 
 use primacy_client::store_deadline;
-use primacy_dcs::Host;
+use primacy_dcs::{Host, Roster};
 use primacy_model::Cluster;
 
 use super::invitation::Role;
@@ -49,6 +49,11 @@ pub(super) async fn settle(
     )
     .await?;
     let mut seats = voters::survey(context, cluster, port, Some(own.clone())).await?;
+    // This host takes the place that `store members remove` has left among five voters.
+    if let Some(wanted) = seats.recorded.as_mut().filter(|it| it.is_multiple_of(2)) {
+        *wanted += 1;
+        Roster::set_wanted_voters(&*embedded(context)?.store(), *wanted, store_deadline()).await?;
+    }
     for seat in &mut seats.all {
         let host = &seat.host;
         if host.address == own.address {
