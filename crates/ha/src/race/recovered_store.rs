@@ -21,12 +21,13 @@ fn applies(s: &Situation<'_>, cluster: &Cluster) -> bool {
 
 /// Returns whether this lock holder has its lock only from the recovered copy, and has not begun to use it.
 pub(crate) fn has_inherited_lock(s: &Situation<'_>, cluster: &Cluster) -> bool {
-    applies(s, cluster) && s.memory.race.sync_version.is_none() && !s.may_be_promoted()
+    applies(s, cluster) && s.memory.race.sync_version.is_none() && !s.is_being_promoted()
 }
 
-/// Releases such a lock, so that the member must race for it. A running job ends first.
+/// Releases such a lock, so that the member must race for it. A job must end first, and a running server must show its role.
 pub(crate) fn release(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
-    s.job.is_none().then(|| {
+    let may_write = s.server.process.is_alive() && s.may_be_promoted();
+    (s.job.is_none() && !may_write).then(|| {
         why.record(
             Rule::RaceRecoveredStore,
             "the leader key is from a recovered copy of the store",
