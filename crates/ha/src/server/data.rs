@@ -108,7 +108,7 @@ pub(crate) fn system_identifier(
         }
         why.record(
             Rule::DataUnreadableIdentifier,
-            "the system identifier of the data directory cannot be read",
+            "the system identifier in global/pg_control cannot be read. If that file is damaged, run `primacy reinit` for this member",
         );
         why.summary(match s.server.control {
             Some(_) => format!("system ID is invalid, {} needs to be reinitialized", s.me()),
