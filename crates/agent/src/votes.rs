@@ -222,6 +222,8 @@ impl Keeper {
             return Ok(Seats::default());
         }
         let roster = Roster::read(&**self.cluster.store(), within(REQUEST_TIMEOUT)).await?;
+        self.node
+            .set_registered(roster.hosts.iter().map(|it| it.address.clone()).collect());
         Ok(client.seats(&roster, &cluster).await)
     }
 

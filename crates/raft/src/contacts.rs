@@ -29,6 +29,9 @@ pub(crate) struct Contacts {
     pub(crate) members: BTreeSet<String>,
     /// The hosts that have called this one. Any of them may get the votes, or replace the group, while this host is away.
     pub(crate) callers: BTreeSet<String>,
+    /// The registered hosts, as of this host's last time as the leader of the store. Unlike `callers`, they omit forgotten hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) registered: Option<BTreeSet<String>>,
     /// The hosts that a recovery has given up: see [`crate::given_up::call_lost_hosts`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) lost: BTreeSet<String>,
@@ -53,6 +56,11 @@ impl Contacts {
             .filter(applies)
             .map(|it| it.contacts)
             .unwrap_or_default()
+    }
+
+    /// Returns the hosts that belong to the cluster, as far as this host knows.
+    pub(crate) fn hosts(&self) -> BTreeSet<String> {
+        self.registered.as_ref().unwrap_or(&self.callers).clone()
     }
 
     pub(crate) fn addresses(&self) -> BTreeSet<String> {

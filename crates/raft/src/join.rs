@@ -292,8 +292,9 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             let changes = answers.filter_map(|answer| answer.changes.get(&core.addr));
             changes.max().copied().unwrap_or_default()
         };
+        let hosts = core.learned.lock().hosts();
         let decision = match finds_store || core.may_create && own.given_up.is_empty() {
-            true => sole_voter::reason_to_wait(&core.addr, &own, &others, boottime())
+            true => sole_voter::reason_to_wait(&core.addr, &own, &others, &hosts, boottime())
                 .map_or_else(|| decide(&core.addr, &own, &others), JoinDecision::Wait),
             false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
             false => JoinDecision::Wait(no_store_reason(core)),

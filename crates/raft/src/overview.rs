@@ -73,6 +73,11 @@ impl Observer {
         self.0.note_caller(Some(address));
     }
 
+    /// Saves the addresses of the registered hosts, for which a sole voter waits after its boot.
+    pub fn set_registered(&self, addresses: BTreeSet<String>) {
+        self.0.learned.lock().registered = Some(addresses);
+    }
+
     /// Ends this host's part in the store, ahead of [`crate::RaftNode::shutdown`].
     pub fn stop(&self) {
         self.0.stop.cancel();

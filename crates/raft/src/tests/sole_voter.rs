@@ -56,20 +56,35 @@ async fn a_longer_history_from_an_old_file_never_replaces_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_isolated_sole_voter_waits_after_its_boot() {
+async fn a_sole_voter_waits_for_the_other_hosts_after_its_boot() {
     let group = TestGroup::started(1).await;
     let mut own = group.node(0).core().standing().unwrap();
     own.lost.insert("lost:1".into());
     let silent = |address: &str| (address.to_owned(), None);
     let running = ("c:1".to_owned(), Some(PersistentState::default()));
-    for (others, uptime, waits) in [
-        (vec![silent("b:1")], 20, true),
-        (vec![silent("b:1")], 60, false),
-        (vec![silent("b:1"), running], 20, false),
-        (vec![silent("lost:1")], 20, false),
-        (vec![], 20, false),
+    for (others, hosts, uptime, waits) in [
+        (vec![silent("b:1")], "b:1", 20, true),
+        (vec![silent("b:1")], "b:1", 60, false),
+        (vec![silent("b:1"), running.clone()], "b:1 c:1", 20, true),
+        (
+            vec![silent("forgotten:1"), running.clone()],
+            "c:1",
+            20,
+            false,
+        ),
+        (vec![silent("lost:1")], "lost:1", 20, false),
+        (vec![silent("b:1")], "", 20, true),
+        (vec![silent("b:1"), running], "", 20, false),
+        (vec![], "", 20, false),
     ] {
-        let reason = reason_to_wait(&group.addrs[0], &own, &others, Duration::from_secs(uptime));
+        let hosts = hosts.split_whitespace().map(String::from).collect();
+        let reason = reason_to_wait(
+            &group.addrs[0],
+            &own,
+            &others,
+            &hosts,
+            Duration::from_secs(uptime),
+        );
         assert_eq!(reason.is_some(), waits, "{others:?} after {uptime} s");
     }
 }
