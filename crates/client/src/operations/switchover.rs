@@ -190,7 +190,7 @@ pub async fn request(
 async fn refusal(remote: &Remote, leader: &Member, since: Timestamp) -> Option<String> {
     let journal = journal_of(remote, leader, None).await.ok()?;
     let since = since.checked_add(journal.ahead).ok()?;
-    let mut recent = journal.records.iter().rev().take_while(|it| it.at >= since);
+    let mut recent = journal.records.iter().filter(|it| it.at >= since);
     let record = recent.find(|record| {
         record
             .reasons
