@@ -1,4 +1,4 @@
-//! Renews all certificates as runbook.md says, in "Renew certificates".
+//! Renews all certificates as certificates.md says, in "Renew certificates".
 
 use anyhow::{Result, ensure};
 use primacy_testkit::hosts::{Host, Node, poll};
