@@ -85,6 +85,7 @@ impl Life {
             .run(node.host, &format!("systemctl stop {}", node.unit()))
             .await?
             .success()?;
+        self.oracle.stopped_at.insert(node.host, Instant::now());
         self.hosts.halt(node.host).await
     }
 

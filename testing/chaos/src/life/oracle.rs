@@ -51,6 +51,8 @@ pub(super) struct Oracle {
     kept_promises: usize,
     /// The hosts whose services have a reason to exit in this step.
     pub(super) may_fail: Vec<Host>,
+    /// When each host was last shut down.
+    pub(super) stopped_at: BTreeMap<Host, Instant>,
     /// The lines about failed services that earlier steps have judged.
     failures: BTreeSet<String>,
 }
@@ -68,6 +70,7 @@ impl Oracle {
             excused_rows: 0,
             kept_promises: 0,
             may_fail: Vec::new(),
+            stopped_at: BTreeMap::new(),
             failures: BTreeSet::new(),
         }
     }
@@ -179,7 +182,7 @@ impl Life {
                 "  the store has no majority without {}",
                 absent.host
             ));
-        } else if self.has_complete_member(&present).await? {
+        } else if self.has_complete_member(&present, absent).await? {
             self.log(&format!("  writes must return without {}", absent.host));
             return self.verify_without(&[absent]).await;
         } else {
@@ -189,11 +192,21 @@ impl Life {
         Ok(())
     }
 
-    async fn has_complete_member(&self, present: &[Node]) -> Result<bool> {
+    async fn has_complete_member(&self, present: &[Node], absent: Node) -> Result<bool> {
         let now = Instant::now();
+        // Such a member may get the later commits from the archive, but it cannot know that these are all.
+        let was_off_during_commit = |node: &Node| {
+            self.oracle.stopped_at.get(&node.host).is_some_and(|stop| {
+                let commits = &self.clients.ledger().acknowledged;
+                *stop > self.oracle.step_began
+                    && commits
+                        .iter()
+                        .any(|it| it.sent > *stop && it.port == i32::from(absent.host.0))
+            })
+        };
         poll("the members to show their rows", async || {
             let mut verdict = Ok(false);
-            for member in Node::members(present) {
+            for member in Node::members(present).filter(|it| !was_off_during_commit(it)) {
                 match self.clients.missing(member.host, now).await {
                     Ok(missing) if missing.is_empty() => return Ok(true),
                     Ok(_) if now.elapsed() > REPLAY_DELAY => {}
