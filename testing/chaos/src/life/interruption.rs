@@ -21,14 +21,13 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(130);
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Work {
-    /// Returns about how long the work takes. The cut comes at a random time within that.
+    /// Returns about how long the work takes on a busy machine. The cut comes at a random time within that.
     fn duration(self) -> Duration {
         Duration::from_millis(match self {
             Work::Copy => 30,
-            Work::Forget | Work::Renewal | Work::Salvage => 500,
-            Work::Stop => 1000,
-            Work::Switchover => 2000,
-            Work::Join | Work::Failover | Work::Boot | Work::Rewind => 3000,
+            Work::Salvage => 1000,
+            Work::Forget | Work::Renewal | Work::Stop | Work::Failover => 3000,
+            Work::Join | Work::Switchover | Work::Boot | Work::Rewind => 6000,
         })
     }
 }
@@ -271,7 +270,8 @@ impl Life {
     /// Cuts the power during work that has just begun, and returns the hosts that are off.
     async fn cut(&mut self, work: Work, victim: Node, variant: Variant) -> Result<Vec<Host>> {
         let hosts = self.victims(victim, variant);
-        self.pause_up_to(work.duration()).await;
+        // Half of the cuts come in the first quarter, in which a fast machine does all of the work.
+        sleep(work.duration().mul_f64(self.dice.random::<f64>().powi(2))).await;
         self.hosts.cut_power(&hosts).await?;
         // The log shows whether the cut came in time.
         let script = format!(
