@@ -25,8 +25,9 @@ impl Work {
     fn duration(self) -> Duration {
         Duration::from_millis(match self {
             Work::Copy => 30,
+            Work::Forget => 200,
             Work::Salvage => 1000,
-            Work::Forget | Work::Renewal | Work::Stop | Work::Failover => 3000,
+            Work::Renewal | Work::Stop | Work::Failover => 3000,
             Work::Join | Work::Switchover | Work::Boot | Work::Rewind => 6000,
         })
     }
@@ -117,8 +118,13 @@ impl Life {
         self.hosts.discard(node.host).await?;
         self.nodes.retain(|it| *it != node);
         let command = format!("ssh {} primacy forget {} --force", leader.host, node.name);
-        self.interrupt(&command, Work::Forget, leader, variant)
-            .await?;
+        self.begin(&command).await?;
+        // The command first waits for the member key to expire. After one change of the voters, the next one follows at once.
+        let script =
+            "cd /mnt; until grep -q vote work.log || [[ -s work.status ]]; do sleep 0.01; done";
+        self.hosts.run_on_workstation(script).await?.success()?;
+        self.cut_and_boot(Work::Forget, leader, variant).await?;
+        self.await_command().await?;
         self.settled(&self.nodes).await?;
         // If the first command has finished, this one refuses an unknown name. `check` shows whether anything is left.
         self.hosts.run_on_workstation(&command).await.map(drop)
@@ -235,7 +241,7 @@ impl Life {
     /// Starts a command on the workstation, and does not wait for it.
     async fn begin(&self, command: &str) -> Result<()> {
         let script = format!(
-            "cd /mnt; rm -f work.status; (set +e; {command}; echo $? > work.status) &> work.log &"
+            "cd /mnt; rm -f work.status; : > work.log; (set +e; {command}; echo $? > work.status) &> work.log &"
         );
         self.hosts
             .run_on_workstation(&script)
