@@ -213,11 +213,8 @@ impl Facts<'_> {
         self.cluster.absent_members().map(causes::absent)
     }
 
-    /// Returns the problems that the status of a Patroni member shows.
-    fn patroni_problems(&self, member: &Member, facts: &MemberFacts) -> Vec<Problem> {
-        let name = &member.name;
-        let mut problems = Vec::new();
-        let status = Status::parse(&facts.status);
+    /// Returns whether the member is a running replica that does not stream.
+    pub(super) fn lacks_stream(&self, name: &MemberName, status: &Status) -> bool {
         // Early releases of Patroni 3 show that only on the upstream.
         let upstreams = self.members.values().flatten();
         let mut senders = upstreams
@@ -227,12 +224,18 @@ impl Facts<'_> {
             let receiver = it["application_name"].as_str().unwrap_or_default();
             it["state"] == "streaming" && name.matches_application_name(receiver)
         });
-        if status.role.as_deref() == Some("replica")
+        status.role.as_deref() == Some("replica")
             && status.state.as_deref() == Some("running")
             && !status.streams
             && !is_served
-            && !member.data.tags.nostream()
-        {
+    }
+
+    /// Returns the problems that the status of a Patroni member shows.
+    fn patroni_problems(&self, member: &Member, facts: &MemberFacts) -> Vec<Problem> {
+        let name = &member.name;
+        let mut problems = Vec::new();
+        let status = Status::parse(&facts.status);
+        if self.lacks_stream(name, &status) && !member.data.tags.nostream() {
             problems.push(Problem::new(
                 ProblemKind::NotStreaming,
                 name,

@@ -4,6 +4,7 @@ use primacy_ha::{Forecast, guards_switchovers};
 use primacy_model::MemberName;
 
 use super::Facts;
+use crate::status::Status;
 
 impl Facts<'_> {
     /// Returns the members to which the leader could switch over, its own choice first.
@@ -13,11 +14,11 @@ impl Facts<'_> {
 
     /// Returns why the candidate would not get the primary's last WAL, if so.
     pub(super) fn missing_stream(&self, candidate: &MemberName) -> Option<String> {
-        let status = &self.of(candidate)?.status;
+        let status = Status::parse(&self.of(candidate)?.status);
         let leader = self.report_of(self.cluster.leader_name()?)?;
         let is_behind =
             !leader.in_recovery && self.report_of(candidate)?.position < leader.position;
-        (is_behind && status["replication_state"] != "streaming").then(|| {
+        (is_behind && self.lacks_stream(candidate, &status)).then(|| {
             format!("{candidate} does not stream, and lacks WAL of the primary. Repair its replication, or choose another member")
         })
     }

@@ -36,7 +36,7 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
             "received_location"
         };
         let facts = MemberFacts {
-            status: json!({"xlog": {key: position}, "replication_state": "streaming"}),
+            status: json!({"xlog": {key: position}}),
             problems: Some(Vec::new()),
             ..MemberFacts::default()
         };
