@@ -191,7 +191,7 @@ note_moment() {
     date --utc '+%F %T.%6N+00' > /mnt/moment
 }
 
-# rekey_cluster HOST:OPTIONS... changes the keys as the runbook says, and then those of these witnesses and routers.
+# rekey_cluster HOST:OPTIONS... changes the keys as certificates.md says, and then those of these witnesses and routers.
 # FIRST_STEP replaces `primacy rekey`, and runs on the workstation with $first set.
 rekey_cluster() {
     local leader first host entry witnesses=() routers=()
