@@ -74,7 +74,8 @@ async fn follow_advice(cluster: &TestCluster, candidate: usize) -> Result<String
     })
     .await?;
     let (_, text) = run(cluster, &format!("{command} --force")).await?;
-    ensure!(cluster.wait_healthy().await? == candidate, "{text}");
+    let leader = cluster.wait_healthy().await.context(text.clone())?;
+    ensure!(leader == candidate, "{text}");
     Ok(text)
 }
 
