@@ -32,7 +32,6 @@ mod rewind;
 mod rules;
 mod seal;
 mod server;
-mod sites;
 mod situation;
 mod slots;
 mod standby_cluster;
@@ -42,6 +41,7 @@ mod tests;
 mod time;
 mod upgrade;
 mod watchdog;
+mod zones;
 
 pub use advice::{Advice, Choice};
 pub use bootstrap::state::BootstrapPhase;
@@ -81,7 +81,6 @@ pub use seal::{
 };
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use server::successors::successors;
-pub use sites::loss::{Obstacle, SiteLoss, Survival};
 pub use situation::{Local, Memory, Situation, StoreView};
 pub use slots::state::SlotsProgress;
 pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, is_unknown_slot, shares_slot};
@@ -90,3 +89,4 @@ pub use switchover::handover::{Handover, guards_switchovers};
 pub use time::Moment;
 pub use upgrade::state::{PhaseProgress, UpgradeJob, UpgradeProgress, UpgradeTask};
 pub use watchdog::state::WatchdogProgress;
+pub use zones::loss::{Obstacle, SiteLoss, Survival};

@@ -12,7 +12,7 @@ use crate::eligibility::excess_lag;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{replay, sites};
+use crate::{replay, zones};
 
 pub(super) fn compare_with_peers(
     s: &Situation<'_>,
@@ -127,7 +127,7 @@ pub(super) fn compare_with_peers(
         let is_tie =
             !chosen && theirs.equals(mine) && mine.position != Lsn::ZERO && exempt != Some(name);
         let [is_here, is_there] =
-            [&s.local.site, &peer.site].map(|site| sites::is_preferred(s, cluster, site.as_ref()));
+            [&s.local.site, &peer.site].map(|site| zones::is_preferred(s, cluster, site.as_ref()));
         if is_tie && is_there && !is_here {
             let site = peer.site.as_deref().unwrap_or_default();
             why.record(

@@ -30,7 +30,7 @@ use crate::race::votes::promoted_from;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{replay, sites};
+use crate::{replay, zones};
 
 /// Time between checks whether an added standby has confirmed.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
@@ -422,7 +422,7 @@ pub(crate) fn names_by_sync(global: &GlobalConfig, me: &MemberName, cluster: &Cl
         .map(|name| (*name).clone())
         .collect();
     if global.synchronous_mode_strict
-        && (others.is_empty() || !sites::admits_all(global, cluster, me, &others))
+        && (others.is_empty() || !zones::admits_all(global, cluster, me, &others))
     {
         return quoted(STRICT_PLACEHOLDER);
     }
@@ -510,7 +510,7 @@ fn enforce_strict_mode(
     let quorum_mode = s.global.synchronous_mode == SynchronousMode::Quorum;
     let needed = if quorum_mode { count } else { voters.len() };
     // Fewer names could confirm a commit that another member of `/sync` lacks.
-    let voters = match sites::admits_all(s.global, cluster, s.me(), &voters) {
+    let voters = match zones::admits_all(s.global, cluster, s.me(), &voters) {
         true => voters,
         false => Vec::new(),
     };
@@ -629,7 +629,7 @@ fn wanted(s: &Situation<'_>, cluster: &Cluster) -> Vec<MemberName> {
     let count = node_count(s);
     let quorum = s.global.synchronous_mode == SynchronousMode::Quorum;
     let mut members = candidates.into_iter().map(|(member, ..)| member).collect();
-    sites::arrange(s, &mut members, count);
+    zones::arrange(s, &mut members, count);
     let is_incomplete = (members.iter().take(count)).any(|it| !cluster.sync.has_standby(&it.name));
     members
         .into_iter()
