@@ -80,9 +80,9 @@ kinds! {
     StoreRefusesWrites "store.refuses-writes" Critical: "The store responds, and refuses writes. The leader keeps its lock, but no failover is possible, and `list` shows old values."
         => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set `--auto-compaction-retention`. Otherwise check the store's quota and the agent's permissions.";
     StoreNoMajority "store.no-majority" Critical: "Too few members of the store respond, or would respond after the loss of the leader's host."
-        => "Start or replace the missing members, and open the port between all of them. `primacy store recover` is only for an embedded store whose majority is lost permanently.";
+        => "Start the missing members, and open the port between all of them. `primacy store recover` is only for an embedded store whose majority is lost permanently.";
     StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, a check finds it."
-        => "Start it, or replace it.";
+        => "Start it. Replace it only if it is lost permanently.";
     StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
         => "Add a member. For the embedded store, a witness is enough.";
     StoreVoters "store.voters" Warning: "In a cluster of `primacy init`, other voters would survive more failures. A check finds it."
@@ -121,7 +121,7 @@ kinds! {
     LostWal "member.lost-wal" Warning: "A member has less WAL than it had before, for example after the return of a snapshot, or with a wrong volume. It does not lead until it has caught up."
         => "Attach the right volume. If no member leads, start all others. The text then names the one with the most WAL, and what a failover to it loses.";
     Restored "member.restored" Warning: "A point-in-time restore has reached its target, and does not lead by itself, because the store describes later data."
-        => "Run `primacy failover --candidate` with this member before you start the others. That discards the commits after the target.";
+        => "To discard all commits after the target, run `primacy failover --candidate` with this member before you start the others. To keep them, start the others.";
     LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
         => "On that member's host, run the command in the text as `postgres`, in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
     StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots and the history."
@@ -134,7 +134,7 @@ kinds! {
     InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
         => "Correct the line that the text names.";
     UnusableFile "postgres.unusable-file" Warning: "PostgreSQL cannot use a file or a directory that the next start, copy, or rewind needs. A check finds it."
-        => "Correct the owner or the mode of what the text names, or move it out of the data directory.";
+        => "Correct the owner or the mode of what the text names. Move it out of the data directory only if it is not one of PostgreSQL's files.";
     StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
         => "Correct what PostgreSQL's error names. The agent keeps trying.";
     StoppedExternally "postgres.stopped-externally" Warning: "Another program has shut PostgreSQL down, outside a pause. The agent treats that as a failure. It is reported for a minute."
@@ -162,7 +162,7 @@ kinds! {
         => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
 
     NeedsCopy "replica.needs-copy" Warning: "A member of a linked standby cluster has WAL that the primary site lacks, and cannot be rewound."
-        => "Run `primacy reinit` for the member, even if it leads. Its commits are saved as files if `pg_wal` still has their WAL.";
+        => "First dump the rows that you need: commits are saved as files only if `pg_wal` still has their WAL. Then run `primacy reinit` for the member, even if it leads.";
     NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
         => "The text contains the upstream's error and the remedy.";
     NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."
@@ -170,9 +170,9 @@ kinds! {
     CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. A check finds it."
         => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
     Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
-        => "Run `primacy reinit` for it.";
+        => "Wait while a rewind is pending. Otherwise run `primacy reinit` for it, which saves its commits as files if `pg_wal` still has their WAL.";
     NewerCopy "replica.newer-copy" Critical: "The leader has lost commits that this member has, for example because its disk has returned to an earlier state. The member keeps its data, serves no reads, and does not follow."
-        => "Save the rows that you need from this member, then run `primacy reinit` for it. Or stop the leader's agent, and run `primacy failover --candidate` with this member.";
+        => "Save the rows that you need from this member, then run `primacy reinit` for it. Or give up the leader's later commits: stop its agent, and run `primacy failover --candidate` with this member.";
     OtherSystem "replica.other-system" Critical: "The upstream has another system identifier, as after its major upgrade or a new `initdb`. The member keeps its data and can be promoted, but receives no WAL."
         => "Correct `standby_cluster.host`. If the upstream was replaced on purpose, create this cluster again from it.";
     ReplayDelayed "replica.replay-delayed" Warning: "Replay waits for a query, or is paused. A promotion takes longer."
@@ -187,7 +187,7 @@ kinds! {
         => "The text names the missing setting, privilege, or program.";
 
     SlotRetainsWal "slot.retains-wal" Warning: "A slot retains more than 256 MB of WAL without a consumer, or more than four times `max_wal_size` with one."
-        => "Start the consumer, drop the slot, or set `max_slot_wal_keep_size`.";
+        => "Start or repair the consumer. Drop the slot only if the consumer is gone permanently, or if the disk would fill: the consumer may then need a new copy. `max_slot_wal_keep_size` has the same cost.";
     SlotExpired "slot.expired" Warning: "A member was absent for `member_slots_ttl`, so its slot was dropped. It is reported for an hour."
         => "If the member returns and does not stream, run `primacy reinit` for it.";
     SlotIncomplete "slot.incomplete" Warning: "A logical slot needs WAL that the member lacks, or a standby lacks a failover slot of the primary. The consumer cannot continue on this member."
@@ -195,7 +195,7 @@ kinds! {
     SlotDiverged "slot.diverged" Warning: "A logical consumer may have read WAL of a former primary that the new one lacks. It may then also miss changes of the new primary. It is reported for a day, or until the agent restarts."
         => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
     SlotUnknown "slot.unknown" Warning: "A slot on the leader belongs to no member and is not in `slots` or `ignore_slots`, or a slot existed before its server joined the cluster. A failover loses it."
-        => "Add it to `slots` or `ignore_slots`, or drop it.";
+        => "Add it to `slots` or `ignore_slots`. Drop it only if its consumer is gone permanently.";
     SubscriptionAsynchronous "subscription.asynchronous" Warning: "In synchronous mode, a subscription confirms rows to its publisher before a standby has them. A failover can lose those rows, and waits for the leader's lease."
         => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in its database. For pglogical, set `pglogical.synchronous_commit = on`.";
     SubscriptionCannotConnect "subscription.cannot-connect" Warning: "The leader can log in to the publisher of a subscription, and a member that may take over cannot. Or the subscription has stopped, and the leader cannot. Only `primacy check` finds it."
@@ -214,7 +214,7 @@ kinds! {
     ArchiveGap "archive.gap" Critical: "WAL of a former primary is in no archive, so earlier backups cannot be restored to a later time. It is reported for a day, or until `restore_command` returns the WAL, a backup of `backup.daily` ends, or the agent restarts."
         => "Take a new base backup. If the former primary returns, its agent archives the files that it has.";
     ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore onto new hosts may need `--timeline`."
-        => "Move the files of that timeline out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
+        => "Find the server that wrote that timeline: the files may be the only copy of its commits. If it was a test, move them out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
     BackupMissing "backup.missing" Warning:
         "`backup.daily` is set, and the repository has no backup of the present data, as after a major upgrade or a restore."
@@ -227,7 +227,7 @@ kinds! {
         => "Run `primacy backup run` on the leader's host, or wait for the timer.";
     BackupDamaged "backup.damaged" Critical:
         "pgBackRest has found pages with a wrong checksum in the last backup, so the server that it copied is damaged too. No backup expires meanwhile."
-        => "`pgbackrest info --set` names the files. Switch over to a member that can read them, reinitialize the former leader, and run `primacy backup run --full`.";
+        => "`pgbackrest info --set` names the files. Switch over to a member that can read them, and run `primacy backup run --full`. If that backup is sound, reinitialize the former leader.";
     BackupBroken "backup.broken" Critical:
         "The last backup cannot be restored: its manifest or that of its full backup is gone, or a restore or a test has met damaged files."
         => "Run `primacy backup run --full` on the leader's host, or wait for the timer.";
@@ -250,11 +250,11 @@ kinds! {
         "A member does not find the cluster's stanza in pgBackRest's repository, or cannot write to its directory or to `lock-path`. As the leader, it could neither archive nor take backups."
         => "Compare its `pgbackrest.conf` and its mounts with those of the other members.";
     UpgradeKept "upgrade.kept" Warning: "A member stays stopped with the data from before a major upgrade. It cannot lead, and its slot retains WAL."
-        => "Run `primacy upgrade --finish`. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
+        => "When the applications work with the new version, run `primacy upgrade --finish`, which ends the way back. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
     UpgradeArchive "upgrade.archive" Warning: "After a major upgrade, `after_upgrade` fails, or the archive does not work with the new version. Standbys do not read the archive, and the old files stay."
         => "Correct what the text names. The new version needs an archive location of its own, and a new base backup.";
     UpgradeLeftBehind "upgrade.left-behind" Warning: "A member has another major version than the cluster, because it missed an upgrade or the upgrade was reverted. Its server stays stopped."
-        => "Run `primacy reinit` for it.";
+        => "After a revert, first copy its data directory if you need the writes since the upgrade. Then run `primacy reinit` for it.";
     UpgradeBlocked "upgrade.blocked" Critical: "A member cannot read the record or the marker of a major upgrade, or repeats a step of the upgrade that fails."
         => "Correct what the text names. If a later release of Primacy began the upgrade, install that release.";
 
