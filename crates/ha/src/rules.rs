@@ -238,8 +238,8 @@ rules! {
         remedy: "None. Slots become complete while the member follows a primary.",
     }
     RaceRecoveredStore = "race.recovered-store" {
-        condition: "After `store recover`, only a running primary keeps the leader lock. Any other member waits for `ttl` if there are \
-                    other members, and for as long as one of them reports a later timeline or none.",
+        condition: "After `store recover` in synchronous mode, only a running primary keeps the leader lock. Any other member waits for \
+                    `ttl` if there are other members, and for as long as one of them reports a later timeline or none.",
         reason: "The recovered copy may be older than the last failover.",
         remedy: "Start PostgreSQL on all remaining members. If none leads then, run the failover that `primacy list` names.",
     }
@@ -439,6 +439,11 @@ rules! {
         remedy: "If this lasts, check the connection to the store.",
     }
 
+    LeaderAwaitsStandby = "leader.awaits-standby" {
+        condition: "After a start of its agent, the last primary waits up to 10 s for the position of a synchronous standby.",
+        reason: "If the host has returned to a snapshot together with the store, only a standby can show that.",
+        remedy: "None.",
+    }
     LeaderPromote = "leader.promote" {
         condition: "A replica that holds the leader lock is promoted.",
         reason: "The owner of the lock is the primary.",

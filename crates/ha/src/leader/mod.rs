@@ -17,7 +17,7 @@ use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{link, replication, slots, standby_cluster, switchover, watchdog};
+use crate::{link, lost_wal, replication, slots, standby_cluster, switchover, watchdog};
 
 /// Time between observations during a promotion.
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
@@ -75,6 +75,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     }
     if primary {
         Ok(lead(s, cluster, why))
+    } else if let Some(step) = lost_wal::await_standbys(s, cluster, why)? {
+        Ok(step)
     } else {
         Ok(promote(s, cluster, why))
     }

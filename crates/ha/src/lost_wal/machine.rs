@@ -7,6 +7,7 @@ use primacy_model::{Cluster, FlushedWal, Lsn, Role, Timeline, WalStatus, slot_na
 use super::published;
 use super::state::LostWal;
 use crate::machine::Machine;
+use crate::time::Moment;
 
 /// The smallest size of a WAL page that is in use. PostgreSQL flushes and sends a part of a record only up to the end of a page.
 const PAGE_SIZE: u64 = 8192;
@@ -34,7 +35,7 @@ impl Machine {
     }
 
     /// Updates the finding that this member has lost WAL.
-    pub(crate) fn note_lost_wal(&mut self) {
+    pub(crate) fn note_lost_wal(&mut self, now: Moment) {
         let Some(view) = &self.view else { return };
         let found = self.find_loss(view);
         let is_chosen = self.is_chosen(view, found.is_some());
@@ -44,6 +45,7 @@ impl Machine {
         let own = &mut self.memory.own_wal;
         own.promoted_from
             .take_if(|_| is_published || !view.is_led_by(&self.local.name) && !view.is_unlocked());
+        own.first_view_at.get_or_insert(now);
         own.is_chosen = is_chosen;
         own.lost = own
             .lost

@@ -14,6 +14,9 @@ pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use primacy_model::{Cluster, FlushedWal, Observation};
 
 use crate::decision::{DemotionMode, LogLevel, Step, StoreStep};
@@ -22,6 +25,12 @@ use crate::race::members::everybody;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
+
+/// Maximum time from an agent's first read of the store until its promotion needs no standby's position. A standby starts in a few seconds,
+/// but its member key also outlasts the loss of its host.
+const STANDBY_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two requests for that position.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the published positions, if they describe the local system.
 pub(crate) fn published<'a>(cluster: &'a Cluster, server: &Observation) -> Option<&'a FlushedWal> {
@@ -57,4 +66,47 @@ pub(crate) fn ask_standbys(s: &Situation<'_>, cluster: &Cluster) -> RuleResult<(
         }
     }
     Ok(())
+}
+
+/// Delays the promotion of the last primary's data by a new agent, while its synchronous standbys start. If the store has returned to a
+/// snapshot together with this host, only their positions show the loss.
+pub(crate) fn await_standbys(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<Option<Step>> {
+    let own = &s.memory.own_wal;
+    let was_primary = published(cluster, s.server).is_some_and(|it| it.primary == *s.me());
+    let is_early = own
+        .first_view_at
+        .is_some_and(|at| s.now.since(at) < STANDBY_START_TIMEOUT);
+    if !was_primary
+        || !is_early
+        || own.is_chosen
+        || !s.sync_is_active(cluster)
+        || s.is_being_promoted()
+    {
+        return Ok(None);
+    }
+    let standbys: BTreeMap<_, _> = s
+        .others(cluster)
+        .filter(|it| cluster.sync.has_standby(&it.name))
+        .filter_map(|it| Some((it.name.clone(), it.data.api_url.clone()?)))
+        .collect();
+    if standbys.is_empty() {
+        return Ok(None);
+    }
+    let Some(peers) = s.peers else {
+        return Err(NeedsPeerReports(standbys));
+    };
+    let mut reports = standbys.keys().filter_map(|name| peers.get(name)?.as_ref());
+    if reports.any(|it| !it.is_replaying_local_wal) {
+        return Ok(None);
+    }
+    why.record(
+        Rule::LeaderAwaitsStandby,
+        "no synchronous standby has reported its position yet",
+    );
+    why.summary("waiting for a synchronous standby to start: it may have more WAL");
+    Ok(Some(Step::WaitUntil(s.now + POLL_INTERVAL)))
 }

@@ -4,6 +4,8 @@ use std::fmt;
 
 use primacy_model::{Lsn, MemberName, Timeline};
 
+use crate::time::Moment;
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OwnWal {
     pub(super) lost: Option<LostWal>,
@@ -11,6 +13,8 @@ pub struct OwnWal {
     pub(super) is_chosen: bool,
     /// The timeline from which this agent has promoted the server, until it has published the new one.
     pub(super) promoted_from: Option<Timeline>,
+    /// When this agent first read the store. After a boot of all hosts, the standbys start no earlier.
+    pub(super) first_view_at: Option<Moment>,
 }
 
 impl OwnWal {

@@ -117,6 +117,31 @@ fn data_lost_wal_of_a_leader_releases_the_lock() {
 }
 
 #[test]
+fn leader_awaits_standby_after_a_start_of_its_agent() {
+    let started = |seconds_ago| {
+        published(World::of("pg1").sync("pg1", &["pg2"])).with(|w| {
+            w.server.wal = Some(world::replica_wal());
+            w.memory.role = primacy_model::Role::Replica;
+            w.memory.own_wal.first_view_at = Some(world::NOW - Duration::from_secs(seconds_ago));
+        })
+    };
+    let waits = |world: World| {
+        let reasons = world.decide().reasons;
+        reasons
+            .iter()
+            .any(|it| it.rule == Rule::LeaderAwaitsStandby)
+    };
+    assert!(matches!(started(9).step(), Step::AskPeers(_)));
+    assert!(waits(started(9).silence()));
+    assert!(waits(started(9).peers(&[("pg3", Some(POSITION.0))])));
+    assert!(!waits(started(9).peers(&[("pg2", Some(POSITION.0))])));
+    assert!(!waits(started(10).silence()));
+    assert!(!waits(
+        started(9).silence().with(|w| w.cluster.members.truncate(1))
+    ));
+}
+
+#[test]
 fn data_lost_wal_keeps_a_standby_from_the_race_until_an_operator_chooses_it() {
     let standby = |position| {
         published(World::unlocked("pg2")).with(|w| {

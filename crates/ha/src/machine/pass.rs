@@ -235,7 +235,7 @@ impl Machine {
         self.compare_with_remote(now);
         self.remember_wal(actions);
         self.remember_newer_copy(actions);
-        self.note_lost_wal();
+        self.note_lost_wal(now);
         self.restore_seal(now);
         self.note_leader_timeline(now);
         self.note_followed_leader();
