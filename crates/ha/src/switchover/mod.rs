@@ -26,6 +26,8 @@ pub(crate) use candidates::{anybody_can_take_over, failover_is_possible, has_sub
 
 /// Time between checks while a switchover waits for a hung server.
 const HANG_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time after a promotion in which a request waits for a candidate on the former timeline. The REST API waits twice as long.
+const TIMELINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the leader's reaction to the request in `/failover`.
 pub(crate) fn leader_side(
@@ -63,7 +65,7 @@ pub(crate) fn leader_side(
     let catch_up = s.memory.catch_up.as_ref();
     let is_possible = possible_for(s, cluster, Some(request), None, None, why);
     if !is_possible.map_err(|members| only_candidates(s, cluster, members))? {
-        if catch_up.is_some_and(|it| it.expects_candidate(s.now)) {
+        if catch_up.is_some_and(|it| it.expects_candidate(s.now)) || awaits_timeline(s, why) {
             return Ok(None);
         }
         return clear(why, "no member can take over now".into());
@@ -103,6 +105,16 @@ pub(crate) fn leader_side(
         "manual failover: demoting myself"
     });
     Ok(Some(demote(s, DemotionMode::Graceful)))
+}
+
+/// Returns whether `why` has refused a candidate for its timeline, although it has had no time to follow this leader.
+fn awaits_timeline(s: &Situation<'_>, why: &Reasons) -> bool {
+    let leader_since = s.memory.seal.leader_since.as_ref();
+    leader_since.is_some_and(|(_, at)| s.now.since(*at) < TIMELINE_TIMEOUT)
+        && why
+            .reasons
+            .iter()
+            .any(|it| it.rule == Rule::SwitchoverTimeline)
 }
 
 enum Due {

@@ -9,7 +9,7 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Lsn, ScheduledAt, Tags, Timeline, Version};
 use serde_json::json;
 
-use crate::tests::world::{POSITION, World, slow_replay};
+use crate::tests::world::{NOW, POSITION, World, slow_replay};
 use crate::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 
 const HERE: u64 = POSITION.0;
@@ -174,6 +174,12 @@ fn switchover_timeline_excludes_a_member_on_an_older_one() {
     let behind = asked(&[("pg2", Some(HERE + 8))]);
     let behind = behind.with(|w| w.memory.last_timeline = Some(Timeline(2)));
     assert_eq!(behind.because(Rule::SwitchoverTimeline), CLEARED);
+
+    let promoted = |seconds_ago| Some(("pg1".into(), NOW - Duration::from_secs(seconds_ago)));
+    let new = behind.with(|w| w.memory.seal.leader_since = promoted(9));
+    assert_eq!(new.because(Rule::SwitchoverTimeline), Step::Wait);
+    let settled = new.with(|w| w.memory.seal.leader_since = promoted(10));
+    assert_eq!(settled.step(), CLEARED);
 }
 
 #[test]
