@@ -121,6 +121,8 @@ pub struct Memory {
     pub catch_up: Option<CatchUp>,
     pub postponements: Option<Postponements>,
     pub handover: Option<crate::Handover>,
+    /// How often this agent has released the lock to a successor that had its shutdown checkpoint.
+    pub handovers: u64,
     pub fence: FenceState,
     pub watchdog: WatchdogProgress,
     /// Set when the agent is shutting down.
@@ -174,6 +176,7 @@ impl Default for Memory {
             catch_up: None,
             postponements: None,
             handover: None,
+            handovers: 0,
             fence: FenceState::default(),
             watchdog: WatchdogProgress::default(),
             shutdown: None,

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use primacy_config::scalar::{python_str, truthy};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::{Expected, Outcome};
-use primacy_ha::PeerReport;
+use primacy_ha::{PeerReport, guards_switchovers};
 use primacy_model::{Cluster, FailoverRequest, Member, MemberName};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use crate::request::Request;
 
 /// Time between two checks for the result of a request.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const BECAME_FAILOVER: &str = "Switchover failed: a failover has replaced the leader. `primacy why` shows whether commits were lost";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -260,6 +261,7 @@ impl Api {
             scheduled_at.as_deref(),
         );
         let text = FailoverRequest::with_max_downtime(text, request.max_downtime);
+        let before = self.published();
         let written = self
             .store
             .write_failover(&text, Expected::Anything, self.store_deadline())
@@ -279,7 +281,17 @@ impl Api {
         if scheduled_at.is_some() {
             return Ok(Answer::text(202, "Switchover scheduled"));
         }
-        Ok(self.poll(&request, &global, cluster.leader_name()).await)
+        // Only the leader knows whether it has handed the lock over.
+        let must_hand_over = request.action == Action::Switchover
+            && global.standby_cluster.is_none()
+            && cluster.is_led_by(&before.name)
+            && cluster.leader_member().is_some_and(guards_switchovers);
+        let answer = self.poll(&request, &global, cluster.leader_name()).await;
+        if must_hand_over && answer.code() == 200 && self.published().handovers == before.handovers
+        {
+            return Err(Answer::text(503, BECAME_FAILOVER));
+        }
+        Ok(answer)
     }
 
     pub(super) async fn poll(

@@ -58,6 +58,7 @@ impl Shell {
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.divergence.suspicion().is_some(),
                 has_lost_wal: machine.has_lost_wal(),
+                handovers: memory.handovers,
                 replay: memory.replay,
                 data_problem: machine
                     .data_problem(&effective.local.scope)

@@ -250,6 +250,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         conn_url: None,
         may_have_diverged: observation.diverged,
         has_lost_wal: false,
+        handovers: 0,
         replay: Default::default(),
         data_problem: None,
         linked_sites: Vec::new(),

@@ -410,6 +410,9 @@ impl Machine {
         let mut extra = Duration::ZERO;
         match step {
             StoreStep::ReleaseLeader { .. } => {
+                let request = self.view.as_ref().and_then(|it| it.failover.as_ref());
+                self.memory.handovers +=
+                    u64::from(request.is_some_and(|it| it.handed_over_at.is_some()));
                 self.end_bridging(now, actions);
                 self.lease = Lease::None;
             }

@@ -574,6 +574,48 @@ async fn switchover_follows_the_leader_key() {
     );
 }
 
+#[tokio::test]
+async fn a_switchover_succeeds_only_with_a_handover() {
+    for (handovers, expected) in [(1, 200), (0, 503)] {
+        let candidate = Bench::new(replica(), section()).await;
+        let bench = Bench::new(primary(), section()).await;
+        let (store, deadline) = (&bench.store, Instant::now() + TEST_TIMEOUT);
+        let (leader, successor) = (primary().name, "successor".into());
+        let lease = store.grant_lease(TEST_TIMEOUT, deadline).await.unwrap();
+        let data = MemberData {
+            api_url: Some(format!("http://{}/patroni", candidate.address)),
+            release: Some("0.6.0".into()),
+            ..MemberData::default()
+        };
+        for name in [&leader, &successor] {
+            store
+                .put_member(name, &data, &lease, deadline)
+                .await
+                .unwrap();
+        }
+        store
+            .acquire_leader(&leader, &lease, deadline)
+            .await
+            .unwrap();
+        let replace = async {
+            while store.read(deadline).await.unwrap().failover.is_none() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            bench
+                .published
+                .send_replace(Arc::new(primary().with(|it| it.handovers = handovers)));
+            store.release_leader(&leader, deadline).await.unwrap();
+            store
+                .acquire_leader(&successor, &lease, deadline)
+                .await
+                .unwrap();
+        };
+        let ask = bench.ask("POST", "/switchover", Some(json!({"leader": leader})));
+        let ((code, text), ()) = tokio::join!(ask, replace);
+        assert_eq!(code, expected, "{text}");
+    }
+}
+
 /// If the HA loop is stuck, the lease still decides the primary check, and no stale data is reported.
 #[tokio::test]
 async fn health_checks_do_not_wait_for_a_stuck_machine() {
