@@ -6,15 +6,14 @@ mod warnings;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use primacy_client::operations::switchover::{Plan, confirmation, hang_advice, request};
+use primacy_client::operations::switchover::{Plan, confirmation, request};
 use primacy_client::operations::{Outcome, Status, failover, synchronous};
 use primacy_client::{Remote, Target, store_deadline};
 use primacy_dcs::Expected;
-use primacy_model::{Cluster, FailoverRequest};
+use primacy_model::{Cluster, FailoverRequest, MemberName};
 
 pub(super) use self::questions::requested_site;
 use self::questions::{ask_group, choose_candidate, offer, plan};
-use self::warnings::{expected_wait, unfinished_replay};
 use super::{sessions, strict};
 use crate::clusters::Clusters;
 use crate::console::ErrorStream;
@@ -28,28 +27,13 @@ pub(super) use primacy_client::operations::switchover::Kind;
 /// The leader's refusal of an asynchronous candidate.
 const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
 
-/// Time before a second look at its replay. With an archive, the empty rest of the last WAL file looks like a backlog for a moment.
-const REPLAY_DELAY: Duration = Duration::from_secs(1);
-
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
     if kind == Kind::Switchover && context.options.is_set("dry-run") {
         return super::check::dry_run(context).await;
     }
     let mut target = context.target()?;
     let remote = context.connect()?;
-    let clusters = Clusters::read(context, &remote, &target).await?;
-    context.print("Current cluster topology")?;
-    context.show_all(&target, &clusters)?;
-    if target.group.is_none() && context.configured_group().is_some() {
-        if context.options.is_set("force") {
-            refuse!("For Citus clusters the --group must me specified");
-        }
-        target.group = Some(ask_group(context).await?);
-    }
-    let cluster = match clusters {
-        Clusters::One(cluster) => *cluster,
-        Clusters::Groups(_) => remote.read(&target).await?,
-    };
+    let cluster = show_topology(context, &remote, &mut target).await?;
     if let Some(name) = strict::leading_candidate(context, &cluster) {
         strict::require_promotion(context, &remote, &target, &name).await?;
         return context.print(format!("{name} is already the leader. Nothing changed."));
@@ -68,22 +52,9 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
     }
     require_downtime(context, &remote, &target, &cluster, &plan).await?;
     let began = Instant::now();
-    if let Some(text) = plan
-        .candidate
-        .as_ref()
-        .and_then(|it| expected_wait(&cluster, it))
-    {
+    for text in warnings::delays(&cluster, &plan) {
         context.warn(text);
     }
-    let candidate = plan.candidate.as_ref().map(|it| &it.name);
-    if kind == Kind::Switchover
-        && plan.scheduled_at.is_none()
-        && let Some(text) = hang_advice(&cluster, candidate.or(cluster.sync.standbys.first()))
-    {
-        context.warn(text);
-    }
-    let mut errors = ErrorStream::of(&context.console);
-    let progress = |text: &str| errors.write(&format!("{text}\n"));
     let answer = request_or_cancel(context, &remote, &target, &cluster, &plan).await?;
     match answer.code {
         Some(412)
@@ -91,53 +62,90 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
                 && context.program == Program::Primacy
                 && answer.text == NOT_SYNCHRONOUS =>
         {
-            let (leader, name) = (cluster.leader_name(), &candidate.name);
             if !context.options.is_set("make-synchronous") {
                 finish(context, &remote, &target, kind, &answer).await?;
-                if !offer(context, &cluster, name).await? {
+                if !offer(context, &cluster, &candidate.name).await? {
                     return Ok(());
                 }
                 // The second attempt decides.
                 context.shortfalls.clear();
             }
-            let signal = termination()?;
-            context.console.set_terminal_in_use(true);
-            let outcome = synchronous::switch_over(
+            make_synchronous(
+                context,
                 &remote,
                 &target,
-                leader,
-                name,
+                &cluster,
+                &candidate.name,
                 plan.max_downtime,
-                progress,
-                signal,
             )
-            .await;
-            let text = confirmation(outcome).map_err(Failure::Refused)?;
-            context.print(format!("{} {text}", precise_timestamp()))?;
-            context.show_members(&target, &remote.read(&target).await?)
+            .await?
         }
-        Some(_) => finish(context, &remote, &target, kind, &answer).await,
+        Some(_) => finish(context, &remote, &target, kind, &answer).await?,
         None => {
             context.warn(&answer.text);
-            write_request(context, &remote, &target, &cluster, &plan).await
+            write_request(context, &remote, &target, &cluster, &plan).await?
         }
-    }?;
+    }
     if context.program == Program::Primacy
         && let Ok(after) = remote.read(&target).await
         && after.leader_name() != cluster.leader_name()
     {
-        if unfinished_replay(&remote, &after).await.is_some() {
-            tokio::time::sleep(REPLAY_DELAY).await;
-            if let Some(text) = unfinished_replay(&remote, &after).await {
-                context.warn(text);
-                return strict::require_new_leader(context, &remote, &target, &plan).await;
-            }
-        }
-        if has_routers {
-            sessions::report(context, &remote, &after, began).await?;
+        match warnings::lasting_replay(&remote, &after).await {
+            Some(text) => context.warn(text),
+            None if has_routers => sessions::report(context, &remote, &after, began).await?,
+            None => {}
         }
     }
     strict::require_new_leader(context, &remote, &target, &plan).await
+}
+
+/// Prints the members, and returns the cluster to change. With Citus, that completes `target` with a group.
+async fn show_topology(
+    context: &mut Context,
+    remote: &Remote,
+    target: &mut Target,
+) -> Result<Cluster, Failure> {
+    let clusters = Clusters::read(context, remote, target).await?;
+    context.print("Current cluster topology")?;
+    context.show_all(target, &clusters)?;
+    if target.group.is_none() && context.configured_group().is_some() {
+        if context.options.is_set("force") {
+            refuse!("For Citus clusters the --group must me specified");
+        }
+        target.group = Some(ask_group(context).await?);
+    }
+    Ok(match clusters {
+        Clusters::One(cluster) => *cluster,
+        Clusters::Groups(_) => remote.read(target).await?,
+    })
+}
+
+/// Switches over to an asynchronous standby, which becomes synchronous for that time.
+async fn make_synchronous(
+    context: &mut Context,
+    remote: &Remote,
+    target: &Target,
+    cluster: &Cluster,
+    candidate: &MemberName,
+    max_downtime: Option<Duration>,
+) -> Result<(), Failure> {
+    let mut errors = ErrorStream::of(&context.console);
+    let progress = |text: &str| errors.write(&format!("{text}\n"));
+    let signal = termination()?;
+    context.console.set_terminal_in_use(true);
+    let outcome = synchronous::switch_over(
+        remote,
+        target,
+        cluster.leader_name(),
+        candidate,
+        max_downtime,
+        progress,
+        signal,
+    )
+    .await;
+    let text = confirmation(outcome).map_err(Failure::Refused)?;
+    context.print(format!("{} {text}", precise_timestamp()))?;
+    context.show_members(target, &remote.read(target).await?)
 }
 
 /// Requests the change. Ctrl-C cancels the request when the leader waits for the candidate, and a second one only ends the command.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use primacy_client::check::{indispensable_hosts, quorum_warning};
+use primacy_client::operations::switchover::{Kind, Plan, hang_advice};
 use primacy_client::{Remote, global_config};
 use primacy_dcs::{Majority, Roster};
 use primacy_model::{Cluster, Member};
@@ -11,6 +12,8 @@ use primacy_model::{Cluster, Member};
 const VOTERS_TIMEOUT: Duration = Duration::from_millis(750);
 /// Maximum time for the status of the new leader. Only a warning depends on it.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time before a second look at its replay. With an archive, the empty rest of the last WAL file looks like a backlog for a moment.
+const REPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// Names the hosts whose loss would stop writes after the switchover.
 pub(super) async fn fragile_quorum(
@@ -39,8 +42,21 @@ pub(super) async fn fragile_quorum(
     Some(text)
 }
 
+/// Returns the reasons for which the request may take long.
+pub(super) fn delays(cluster: &Cluster, plan: &Plan) -> Vec<String> {
+    let candidate = plan.candidate.as_ref();
+    let mut texts = Vec::from_iter(candidate.and_then(|it| expected_wait(cluster, it)));
+    if plan.kind == Kind::Switchover && plan.scheduled_at.is_none() {
+        let name = candidate
+            .map(|it| &it.name)
+            .or(cluster.sync.standbys.first());
+        texts.extend(hang_advice(cluster, name));
+    }
+    texts
+}
+
 /// Returns how long the candidate may wait for the end of a bridge, and why.
-pub(super) fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<String> {
+fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<String> {
     let delay = Some(primacy_ha::bridge_delay(cluster)).filter(|it| !it.is_zero())?;
     let (delay, condition) = match cluster.failsafe.contains_key(&candidate.name) {
         true => (
@@ -58,7 +74,13 @@ pub(super) fn expected_wait(cluster: &Cluster, candidate: &Member) -> Option<Str
 }
 
 /// Returns a warning if the new leader cannot accept writes yet. A member confirms the request as soon as the lock has moved.
-pub(super) async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String> {
+pub(super) async fn lasting_replay(remote: &Remote, cluster: &Cluster) -> Option<String> {
+    unfinished_replay(remote, cluster).await?;
+    tokio::time::sleep(REPLAY_DELAY).await;
+    unfinished_replay(remote, cluster).await
+}
+
+async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String> {
     let leader = cluster
         .leader_member()
         .filter(|_| global_config(cluster).standby_cluster.is_none())?;
