@@ -120,62 +120,21 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         .keys()
         .filter(|name| facts.of(name).is_some_and(|it| it.problems.is_none()));
     let untested: Vec<MemberName> = untested.cloned().collect();
-    let mut problems = Vec::new();
-    if !is_switchover && !cluster.is_unlocked() && !facts.global.pause {
-        match forecast.problem(facts.scope) {
-            Some(problem) => problems.extend(hidden.is_empty().then_some(problem)),
-            None => problems.extend(facts.unintended_exclusions(&forecast)),
-        }
-        problems.extend(
-            facts
-                .majority_lost_with_leader()
-                .or_else(|| facts.indispensable_voters()),
-        );
-    }
-    problems.extend(facts.store_problems());
-    problems.extend(shared_addresses(cluster));
-    problems.extend(
-        cluster
-            .members
-            .iter()
-            .flat_map(|it| facts.member_problems(it))
-            // An agent may have counted the voters while a vote was moving.
-            .filter(|it| !it.is(ProblemKind::StoreSize) || facts.store.majority.is_none()),
-    );
-    // A copied file has two wrong addresses.
-    let addresses = problems
-        .extract_if(.., |it| it.is(ProblemKind::Address))
-        .collect();
-    problems.extend(Problem::joined(addresses));
-    problems.extend(facts.absent_members());
-    // The leader's own forecast rests on older facts. If this one agrees, it supplies the start time.
-    problems.retain(|it| !it.is(ProblemKind::NoCandidate) || forecast.winners.is_empty());
-    problems.retain(|it| {
-        !it.is(ProblemKind::Unreachable) || hidden.iter().all(|name| ***name != *it.member)
-    });
     // As in the agent, a cluster without any candidate has only that problem.
     let sites = match is_switchover || forecast.winners.is_empty() || facts.global.pause {
         true => Vec::new(),
         false => facts.site_losses(),
     };
-    let of_sites = Vec::from_iter(sites.iter().filter_map(|it| it.problem(&facts.global)));
-    problems.retain(|it| {
-        !it.is(ProblemKind::SiteNotSurvived) || of_sites.iter().any(|own| own.is_same(it))
-    });
-    problems.splice(0..0, of_sites);
-    problems.extend(facts.differences(&problems));
-    problems.extend(facts.different_versions());
-    problems.extend(facts.unreadable_archives());
-    problems.extend(facts.unshared_archives(ArchivedFile::NoDirectory));
-    problems.extend(facts.subscription_problems());
-    problems.extend(facts.untested_failover());
-    problems.extend(leftovers(facts.scope, cluster, facts.now));
-    if let Some(config) = cluster.config.as_ref().filter(|_| !untested.is_empty()) {
-        problems.extend(Problem::joined(primacy_config::problems::of_cluster(
-            facts.scope,
-            &config.value,
-        )));
+    let mut problems = Vec::from_iter(sites.iter().filter_map(|it| it.problem(&facts.global)));
+    let mut reported = Vec::new();
+    if !is_switchover {
+        reported.extend(facts.failover_problems(&forecast, &hidden));
     }
+    reported.extend(facts.reported_problems());
+    reported.retain(|it| !is_superseded(it, &forecast, &hidden, &problems));
+    problems.extend(reported);
+    problems.extend(facts.differences(&problems));
+    problems.extend(facts.cluster_problems(&untested));
     let problems = cluster.triage(causes::without_consequences(problems));
     let is_failover_lossless = facts.is_synchronous() && facts.commits_wait();
     let exceptions = match is_failover_lossless && !is_switchover {
@@ -184,7 +143,6 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     };
     let is_lossless = chosen.is_some_and(|it| facts.is_switchover_lossless(it))
         || is_failover_lossless && exceptions.is_empty();
-    let settings = cluster.config.as_ref().map(|it| &it.value);
     let standbys = facts.needed_standbys(&forecast, &problems, is_switchover);
     let mut report = Report {
         failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
@@ -195,21 +153,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
             .map_or_else(Vec::new, |it| SiteReport::list_of(&it.status)),
         is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
         backups: facts.backups(),
-        advice: cluster.triage(
-            facts
-                .members
-                .values()
-                .flatten()
-                .flat_map(|it| it.advice.clone())
-                .chain(match is_switchover {
-                    true => facts.indispensable_voters(),
-                    false => facts.indispensable_standby(),
-                })
-                .chain(settings.and_then(|it| own_roles::problem(facts.scope, it)))
-                // Another program may collect the files from each host.
-                .chain(facts.unshared_archives(ArchivedFile::Absent))
-                .collect(),
-        ),
+        advice: facts.advice(is_switchover),
         is_switchover,
         awaits_repair: !is_switchover
             && facts.is_fast()
@@ -242,44 +186,137 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         untested,
         routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
     };
-    let is_critical = |it: &Problem| it.severity == Severity::Critical;
-    if facts.store.is_outdated {
-        // Bad news about a former leader is as wrong as good news.
-        let reason = "the leader changed during the tests, or the store stopped responding";
-        report.failover = Failover::Fails(reason.into());
-        report.doubt = Some(Doubt::Outdated);
-        report.incident = None;
-    } else if let Some(Err(error)) = hidden.first().and_then(|it| facts.members.get(*it)) {
-        let names = hidden.iter().join(", ");
-        report.failover = Failover::Fails(format!(
-            "this command cannot reach the agents of {names}: {error}"
-        ));
-        report.doubt = Some(Doubt::Untested);
-        report.not_tested.clear();
-    } else if let Failover::Works { .. } = report.failover
-        && let Some(reason) = facts.missing_evidence(&forecast)
-    {
-        report.failover = Failover::Fails(reason);
-        report.doubt = Some(Doubt::Untested);
-    } else if report.status() == 2
-        && !facts.global.pause
-        && report
-            .problems
-            .iter()
-            .filter(|it| is_critical(it))
-            .all(change::is_transient)
-        && let Some(sign) = facts.change()
-    {
-        let withheld = report
-            .problems
-            .extract_if(.., |it| is_critical(it))
-            .collect();
-        report.doubt = Some(Doubt::Change { sign, withheld });
-    }
+    facts.add_doubt(&mut report, &forecast, &hidden);
     report
 }
 
+/// Returns whether this check knows better than a reported problem. An agent's forecast rests on older facts, and only supplies the start
+/// time of a problem that this check finds too.
+fn is_superseded(
+    problem: &Problem,
+    forecast: &Forecast,
+    hidden: &[&MemberName],
+    of_sites: &[Problem],
+) -> bool {
+    problem.is(ProblemKind::NoCandidate) && !forecast.winners.is_empty()
+        || problem.is(ProblemKind::Unreachable)
+            && hidden.iter().any(|name| ***name == *problem.member)
+        || problem.is(ProblemKind::SiteNotSurvived)
+            && !of_sites.iter().any(|own| own.is_same(problem))
+}
+
 impl Facts<'_> {
+    /// Returns the problems that only the loss of the leader's host would reveal.
+    fn failover_problems(&self, forecast: &Forecast, hidden: &[&MemberName]) -> Vec<Problem> {
+        if self.cluster.is_unlocked() || self.global.pause {
+            return Vec::new();
+        }
+        let mut problems = match forecast.problem(self.scope) {
+            Some(problem) => Vec::from_iter(hidden.is_empty().then_some(problem)),
+            None => self.unintended_exclusions(forecast),
+        };
+        problems.extend(
+            self.majority_lost_with_leader()
+                .or_else(|| self.indispensable_voters()),
+        );
+        problems
+    }
+
+    /// Returns the problems of the store and of each member.
+    fn reported_problems(&self) -> Vec<Problem> {
+        let mut problems = self.store_problems();
+        problems.extend(shared_addresses(self.cluster));
+        let of_members = self
+            .cluster
+            .members
+            .iter()
+            .flat_map(|it| self.member_problems(it));
+        // An agent may have counted the voters while a vote was moving.
+        problems.extend(
+            of_members.filter(|it| !it.is(ProblemKind::StoreSize) || self.store.majority.is_none()),
+        );
+        // A configuration that was copied from another member repeats both connect addresses. They are one problem.
+        let addresses = problems
+            .extract_if(.., |it| it.is(ProblemKind::Address))
+            .collect();
+        problems.extend(Problem::joined(addresses));
+        problems.extend(self.absent_members());
+        problems
+    }
+
+    /// Returns the problems that no single member can find.
+    fn cluster_problems(&self, untested: &[MemberName]) -> Vec<Problem> {
+        let mut problems = Vec::from_iter(self.different_versions());
+        problems.extend(self.unreadable_archives());
+        problems.extend(self.unshared_archives(ArchivedFile::NoDirectory));
+        problems.extend(self.subscription_problems());
+        problems.extend(self.untested_failover());
+        problems.extend(leftovers(self.scope, self.cluster, self.now));
+        if let Some(config) = self
+            .cluster
+            .config
+            .as_ref()
+            .filter(|_| !untested.is_empty())
+        {
+            let of_settings = primacy_config::problems::of_cluster(self.scope, &config.value);
+            problems.extend(Problem::joined(of_settings));
+        }
+        problems
+    }
+
+    /// Returns the warnings that change no exit status.
+    fn advice(&self, is_switchover: bool) -> Vec<Problem> {
+        let members = self.members.values().flatten();
+        let mut advice = Vec::from_iter(members.flat_map(|it| it.advice.clone()));
+        advice.extend(match is_switchover {
+            true => self.indispensable_voters(),
+            false => self.indispensable_standby(),
+        });
+        let settings = self.cluster.config.as_ref().map(|it| &it.value);
+        advice.extend(settings.and_then(|it| own_roles::problem(self.scope, it)));
+        // Another program may collect the files from each host.
+        advice.extend(self.unshared_archives(ArchivedFile::Absent));
+        self.cluster.triage(advice)
+    }
+
+    /// Withdraws the verdict if these facts cannot support it.
+    fn add_doubt(&self, report: &mut Report, forecast: &Forecast, hidden: &[&MemberName]) {
+        let is_critical = |it: &Problem| it.severity == Severity::Critical;
+        if self.store.is_outdated {
+            // Bad news about a former leader is as wrong as good news.
+            let reason = "the leader changed during the tests, or the store stopped responding";
+            report.failover = Failover::Fails(reason.into());
+            report.doubt = Some(Doubt::Outdated);
+            report.incident = None;
+        } else if let Some(Err(error)) = hidden.first().and_then(|it| self.members.get(*it)) {
+            let names = hidden.iter().join(", ");
+            report.failover = Failover::Fails(format!(
+                "this command cannot reach the agents of {names}: {error}"
+            ));
+            report.doubt = Some(Doubt::Untested);
+            report.not_tested.clear();
+        } else if let Failover::Works { .. } = report.failover
+            && let Some(reason) = self.missing_evidence(forecast)
+        {
+            report.failover = Failover::Fails(reason);
+            report.doubt = Some(Doubt::Untested);
+        } else if report.status() == 2
+            && !self.global.pause
+            && report
+                .problems
+                .iter()
+                .filter(|it| is_critical(it))
+                .all(change::is_transient)
+            && let Some(sign) = self.change()
+        {
+            let withheld = report
+                .problems
+                .extract_if(.., |it| is_critical(it))
+                .collect();
+            report.doubt = Some(Doubt::Change { sign, withheld });
+        }
+    }
+
     /// Returns why these facts cannot support the promise that a change of leader would work.
     fn missing_evidence(&self, forecast: &Forecast) -> Option<String> {
         let mut needed = forecast.winners.iter().chain(self.cluster.leader_name());
@@ -541,10 +578,11 @@ impl Facts<'_> {
         self.possible_leaders().filter_map(|Member { name, .. }| {
             let (file, exists) = self.archived()?;
             let text = format!(
-                "restore_command on {name} does not return {file}, which the leader has archived and can fetch. \
-                 The agent's log has its error"
+                "restore_command on {name} does not return {file}, which the leader has \
+                 archived and can fetch. The agent's log has its error"
             );
-            (exists && !self.of(name)?.has_fetched?).then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
+            (exists && !self.of(name)?.has_fetched?)
+                .then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
         })
     }
 
