@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use primacy_config::SynchronousMode;
-use primacy_ha::{Event, StandbyWatch};
+use primacy_ha::{Event, SilentStandby, StandbyWatch};
 use primacy_model::{Cluster, StandbyConnection, State};
 use primacy_net::HttpClient;
 use primacy_postgres::Server;
@@ -83,31 +84,45 @@ pub(crate) async fn watch(
         let (mut has_ended, now) = (false, clock::now());
         standbys.send_modify(|it| has_ended = it.record(connections, now));
         let silent = standbys.borrow().silent(cluster, &status.global, now);
-        for standby in silent {
-            if let Some(time) = standby.last_chance {
-                let deadline = Instant::now() + time;
-                let url = standby.member.data.api_url.as_deref();
-                if responds(&peers, url, deadline).await
-                    && !server.is_cut_off(&standby.connection).await
-                {
-                    continue;
-                }
-                sleep_until(deadline).await;
-            }
-            let name = &standby.member.name;
-            tracing::warn!(
-                "no confirmation from synchronous standby {name} for {:.1} s: ending its connection, so that commits need not wait for it",
-                clock::now().since(standby.since).as_secs_f64()
-            );
-            if let Err(error) = end(&server, &standby.connection).await {
-                tracing::warn!("cannot end the connection to {name}: {error}");
-            }
-            has_ended = true;
-        }
+        let ends = silent
+            .iter()
+            .map(|it| end_unless_reachable(&server, &peers, it));
+        has_ended |= join_all(ends).await.contains(&true);
         if has_ended && events.send(Event::StandbyDisconnected).is_err() {
             return;
         }
     }
+}
+
+/// Returns false if the standby has used its last chance, and so keeps its connection.
+async fn end_unless_reachable(
+    server: &Server,
+    peers: &HttpClient,
+    standby: &SilentStandby,
+) -> bool {
+    if let Some(time) = standby.last_chance {
+        let deadline = Instant::now() + time;
+        let url = standby.member.data.api_url.as_deref();
+        if responds(peers, url, deadline).await && !server.is_cut_off(&standby.connection).await {
+            return false;
+        }
+        sleep_until(deadline).await;
+    }
+    let name = &standby.member.name;
+    if standby.connection.holds_up_commits {
+        tracing::warn!(
+            "no confirmation from synchronous standby {name} for {:.1} s: ending its connection, so that commits need not wait for it",
+            clock::now().since(standby.since).as_secs_f64()
+        );
+    } else {
+        tracing::info!(
+            "standby {name} is silent too: ending its connection, so that it does not become synchronous"
+        );
+    }
+    if let Err(error) = end(server, &standby.connection).await {
+        tracing::warn!("cannot end the connection to {name}: {error}");
+    }
+    true
 }
 
 /// Ends a connection, and waits until PostgreSQL no longer lists it: only then does the HA logic see the change.

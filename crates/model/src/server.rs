@@ -362,7 +362,9 @@ pub struct StandbyConnection {
     pub pid: i32,
     /// The standby's `application_name`.
     pub application_name: String,
-    /// Commits wait for this standby, and it has not confirmed all WAL that was sent to it.
+    /// The standby has not confirmed all WAL that was sent to it.
+    pub has_unconfirmed_wal: bool,
+    /// The standby has unconfirmed WAL, and commits wait for it.
     pub holds_up_commits: bool,
     /// The end of the WAL that it has flushed.
     pub flushed: Lsn,

@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL notices a lost host after `wal_sender_timeout`, a minute by default. So the agent of the primary ends a connection on
 //! which nothing happens. That is always safe: the rules replace or remove a standby without a connection, and a live one connects
-//! again.
+//! again. If no standby can take its place, the other stalled connections end with it, so that the rules do not choose one of them next.
 //!
 //! An idle connection does not show when its standby was lost. The pulses of the standby's agent do: if they stop, the silence counts
 //! from the last one. Missing pulses alone end no connection, because the agent may only be restarting.
@@ -44,6 +44,13 @@ pub struct StandbyWatch {
 struct Watched {
     connection: StandbyConnection,
     changed_at: Moment,
+}
+
+impl Watched {
+    /// Returns whether the standby owes a confirmation, and has sent nothing between two observations.
+    fn is_stalled(&self, now: Moment) -> bool {
+        self.connection.has_unconfirmed_wal && now.since(self.changed_at) >= INTERVAL
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -153,13 +160,36 @@ impl StandbyWatch {
         has_ended
     }
 
-    /// Returns the standbys that have held up commits for too long.
+    /// Returns the standbys that have held up commits for too long, after those that would hold them up next.
     pub fn silent(
         &self,
         cluster: &Cluster,
         global: &GlobalConfig,
         now: Moment,
     ) -> Vec<SilentStandby> {
+        let overdue = self.overdue(cluster, global, now);
+        if overdue.iter().all(|it| it.last_chance.is_none()) {
+            return overdue;
+        }
+        let stalled = self
+            .connections
+            .iter()
+            .filter(|it| !it.connection.holds_up_commits && it.is_stalled(now));
+        let spares = stalled.filter_map(|watched| {
+            let member = member_of(cluster, &watched.connection)?;
+            let stays = member.data.tags.nosync() || must_stay_connected(member, global);
+            (!stays).then(|| SilentStandby {
+                member: member.clone(),
+                connection: watched.connection.clone(),
+                since: watched.changed_at,
+                last_chance: Some(RESPONSE_TIMEOUT),
+            })
+        });
+        spares.chain(overdue).collect()
+    }
+
+    /// Returns the standbys that have held up commits for too long.
+    fn overdue(&self, cluster: &Cluster, global: &GlobalConfig, now: Moment) -> Vec<SilentStandby> {
         let timeout = global.standby_silence_timeout;
         let waiting = self
             .connections
@@ -170,11 +200,9 @@ impl StandbyWatch {
                 connection,
                 changed_at,
             } = watched;
-            let member =
-                member_of(cluster, connection).filter(|_| now.since(*changed_at) >= INTERVAL)?;
+            let member = member_of(cluster, connection).filter(|_| watched.is_stalled(now))?;
             let has_replacement = self.has_replacement(connection, cluster, global, now);
-            // A standby connects again only after it has replayed its WAL, and strict mode would hold commits until then.
-            if global.synchronous_mode_strict && !has_replacement && member.data.has_replay_lag {
+            if !has_replacement && must_stay_connected(member, global) {
                 return None;
             }
             let last_pulse = self.pulses_ended_at(member, now);
@@ -212,13 +240,18 @@ impl StandbyWatch {
             .and_then(|it| it.data.site.as_deref());
         self.connections
             .iter()
-            .filter(|it| it.connection.flushed > connection.flushed)
+            .filter(|it| it.connection.flushed > connection.flushed && !it.is_stalled(now))
             .filter_map(|it| member_of(cluster, &it.connection))
             .any(|other| {
                 self.pulses_ended_at(other, now).is_none()
                     && (global.synchronous_cross_site).admits(site, other.data.site.as_deref())
             })
     }
+}
+
+/// A standby connects again only after it has replayed its WAL, and strict mode would hold commits until then.
+fn must_stay_connected(member: &Member, global: &GlobalConfig) -> bool {
+    global.synchronous_mode_strict && member.data.has_replay_lag
 }
 
 fn member_of<'a>(cluster: &'a Cluster, connection: &StandbyConnection) -> Option<&'a Member> {
@@ -264,6 +297,7 @@ mod tests {
             let connection = |pid, until| StandbyConnection {
                 pid,
                 application_name: format!("pg{pid}"),
+                has_unconfirmed_wal: written(until) < written(NEVER),
                 holds_up_commits: pid == 2 && written(until) < written(NEVER),
                 flushed: Lsn(written(until)),
                 last_message: String::new(),
@@ -351,12 +385,46 @@ mod tests {
     }
 
     #[test]
+    fn a_spare_that_stalls_too_is_ended_instead_of_chosen() {
+        let world = World::of("pg1");
+        let at = |seconds| Moment(Duration::from_secs(seconds));
+        // The primary has sent the WAL up to 9.
+        let connection = |pid, flushed| StandbyConnection {
+            pid,
+            application_name: format!("pg{pid}"),
+            has_unconfirmed_wal: flushed < 9,
+            holds_up_commits: pid == 2 && flushed < 9,
+            flushed: Lsn(flushed),
+            last_message: String::new(),
+        };
+        for (what, synchronous, spare, expected) in [
+            ("both stall", 5, [5, 5], &[3, 2][..]),
+            ("the spare stalls with more WAL", 5, [6, 6], &[3, 2]),
+            ("the spare has all WAL", 5, [9, 9], &[2]),
+            ("the spare catches up", 5, [1, 2], &[2]),
+            ("no commit waits", 9, [5, 5], &[]),
+        ] {
+            let mut watch = StandbyWatch::default();
+            for (now, flushed) in [at(0), at(2)].into_iter().zip(spare) {
+                watch.record(
+                    vec![connection(2, synchronous), connection(3, flushed)],
+                    now,
+                );
+            }
+            let silent = watch.silent(&world.cluster, &world.global, at(2));
+            let ended = Vec::from_iter(silent.iter().map(|it| it.connection.pid));
+            assert_eq!(ended, expected, "{what}");
+        }
+    }
+
+    #[test]
     fn strict_mode_keeps_the_connection_of_its_last_standby_while_replay_lags() {
         let (mut world, mut watch) = (World::of("pg1"), StandbyWatch::default());
         world.global.synchronous_mode_strict = true;
         let connection = StandbyConnection {
             pid: 2,
             application_name: "pg2".into(),
+            has_unconfirmed_wal: true,
             holds_up_commits: true,
             flushed: Lsn(1),
             last_message: String::new(),

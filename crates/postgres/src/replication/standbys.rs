@@ -44,14 +44,16 @@ impl Server {
         &self,
         deadline: Instant,
     ) -> Result<Vec<StandbyConnection>, Error> {
-        let sql = "SELECT pid, application_name, sync_state IN ('sync', 'quorum') AND sent_lsn > flush_lsn, flush_lsn, reply_time \
+        let sql = "SELECT pid, application_name, sync_state IN ('sync', 'quorum'), flush_lsn, reply_time, sent_lsn > flush_lsn \
              FROM pg_catalog.pg_stat_replication WHERE state = 'streaming' AND flush_lsn IS NOT NULL";
         let rows = self.query(sql, deadline).await?;
         let connection = |row: &tokio_postgres::SimpleQueryRow| {
+            let has_unconfirmed_wal = row.get(5) == Some("t");
             Some(StandbyConnection {
                 pid: row.get(0)?.parse().ok()?,
                 application_name: row.get(1)?.to_owned(),
-                holds_up_commits: row.get(2) == Some("t"),
+                has_unconfirmed_wal,
+                holds_up_commits: has_unconfirmed_wal && row.get(2) == Some("t"),
                 flushed: row.get(3)?.parse().ok()?,
                 last_message: row.get(4).unwrap_or_default().to_owned(),
             })

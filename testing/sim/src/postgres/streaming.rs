@@ -293,6 +293,7 @@ impl World {
             let name = World::name(*standby);
             StandbyConnection {
                 pid: *standby as i32,
+                has_unconfirmed_wal: sender.flushed < server.disk.flushed,
                 holds_up_commits: running.sender_names.contains(&name)
                     && sender.flushed < server.disk.flushed,
                 application_name: name,
