@@ -154,15 +154,19 @@ fn streams(status: &StatusSnapshot) -> bool {
     wal.and_then(WalStatus::replication_state) == Some(ReplicationState::Streaming)
 }
 
-fn role(status: &StatusSnapshot) -> [bool; 3] {
-    let is_primary = status
-        .observation
-        .wal
-        .as_ref()
-        .is_some_and(WalStatus::is_primary);
-    [
-        is_primary,
-        streams(status),
-        status.global.standby_cluster.is_some(),
-    ]
+/// The local facts that must not change during a round.
+#[derive(PartialEq, Eq)]
+struct LocalRole {
+    is_primary: bool,
+    streams: bool,
+    is_standby_site: bool,
+}
+
+fn role(status: &StatusSnapshot) -> LocalRole {
+    let wal = status.observation.wal.as_ref();
+    LocalRole {
+        is_primary: wal.is_some_and(WalStatus::is_primary),
+        streams: streams(status),
+        is_standby_site: status.global.standby_cluster.is_some(),
+    }
 }

@@ -18,7 +18,7 @@ use primacy_net::Method;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::plan::{Marker, Remedy, Stage};
+use self::plan::{Marker, Remedy, Side, Stage};
 use super::{CHECK_TIMEOUT, Site, Snapshot, WRITE_ATTEMPTS, report, require, upstreams, wait_for};
 use crate::Failure;
 use crate::console::ErrorStream;
@@ -459,7 +459,7 @@ impl Switch<'_> {
 
     /// Returns the sentence with the one command that ends the outage, unless another run of this one is better.
     async fn remedy(&self) -> Option<String> {
-        let sites = [self.source, self.target];
+        let site = |side: Side| side.choose(self.source, self.target);
         let read = async |site| {
             timeout(CHECK_TIMEOUT, Snapshot::read(site))
                 .await
@@ -476,28 +476,28 @@ impl Switch<'_> {
         {
             return None;
         }
-        let run = |index: usize, command: &str, options: &str| {
-            let Site { name, target, .. } = sites[index];
+        let run = |side: Side, command: &str, options: &str| {
+            let Site { name, target, .. } = site(side);
             format!(
                 "run `primacy {command} {}{options}` in {name}",
                 target.scope
             )
         };
-        Some(match plan::remedy([source.as_ref(), target.as_ref()])? {
-            Remedy::Promote(index) => format!(
+        Some(match plan::remedy(source.as_ref(), target.as_ref())? {
+            Remedy::Promote(side) => format!(
                 "Of the members that respond, one in {} has the most WAL. To accept writes again, {}. As in a failover, commits that only \
                  a replaced primary has are lost",
-                sites[index].name,
-                run(index, "promote-cluster", "")
+                site(side).name,
+                run(side, "promote-cluster", "")
             ),
-            Remedy::PromoteIfAlone(index) => format!(
+            Remedy::PromoteIfAlone(side) => format!(
                 "If {} is lost, and accepts no writes, {}",
-                sites[1 - index].name,
-                run(index, "promote-cluster", "")
+                site(side.other()).name,
+                run(side, "promote-cluster", "")
             ),
-            Remedy::Failover(index, name) => format!(
+            Remedy::Failover(side, name) => format!(
                 "If its leader is lost, {}. Commits that only that leader has are lost",
-                run(index, "failover", &format!(" --candidate {name}"))
+                run(side, "failover", &format!(" --candidate {name}"))
             ),
         })
     }

@@ -361,19 +361,38 @@ pub(super) fn first_sync(target: &Snapshot) -> Option<SyncState> {
     })
 }
 
-/// The command that gives one site a primary after an interrupted switch. Each index is 0 for the source, and 1 for the target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    Source,
+    Target,
+}
+
+impl Side {
+    pub(super) fn other(self) -> Side {
+        self.choose(Side::Target, Side::Source)
+    }
+
+    pub(super) fn choose<T>(self, source: T, target: T) -> T {
+        match self {
+            Side::Source => source,
+            Side::Target => target,
+        }
+    }
+}
+
+/// The command that gives one site a primary after an interrupted switch.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Remedy {
     /// Both are standby clusters, and this one has the most WAL.
-    Promote(usize),
+    Promote(Side),
     /// This is a standby cluster, and the other site's store or all its servers do not respond.
-    PromoteIfAlone(usize),
+    PromoteIfAlone(Side),
     /// This is the primary site, and no member leads it.
-    Failover(usize, MemberName),
+    Failover(Side, MemberName),
 }
 
-/// `sites` are the source and the target, if their stores respond.
-pub(super) fn remedy(sites: [Option<&Snapshot>; 2]) -> Option<Remedy> {
+/// A site is `None` if its store does not respond.
+pub(super) fn remedy(source: Option<&Snapshot>, target: Option<&Snapshot>) -> Option<Remedy> {
     let best = |site: &Snapshot| {
         let running =
             possible_leaders(site).filter_map(|it| Some((site.status(&it.name).ok()?, it)));
@@ -381,25 +400,28 @@ pub(super) fn remedy(sites: [Option<&Snapshot>; 2]) -> Option<Remedy> {
             .map(|(status, it)| ((status.timeline, status.position), it.name.clone()))
             .max()
     };
-    let known = Vec::from_iter((0..2).filter_map(|index| Some((index, sites[index]?))));
-    if let Some(&(index, primary)) = known.iter().find(|it| !is_standby(it.1)) {
+    let sides = [Side::Source, Side::Target].into_iter();
+    let known = Vec::from_iter(sides.filter_map(|side| Some((side, side.choose(source, target)?))));
+    if let Some(&(side, primary)) = known.iter().find(|it| !is_standby(it.1)) {
         return match best(primary) {
             Some((_, name)) => primary
                 .cluster
                 .is_unlocked()
-                .then_some(Remedy::Failover(index, name)),
-            None => sites[1 - index]
+                .then_some(Remedy::Failover(side, name)),
+            None => side
+                .other()
+                .choose(source, target)
                 .filter(|it| is_standby(it))
-                .map(|_| Remedy::PromoteIfAlone(1 - index)),
+                .map(|_| Remedy::PromoteIfAlone(side.other())),
         };
     }
-    let &(index, _) = known
+    let &(side, _) = known
         .iter()
         .max_by_key(|it| best(it.1).map(|(end, _)| end))?;
     Some(if known.len() == 2 {
-        Remedy::Promote(index)
+        Remedy::Promote(side)
     } else {
-        Remedy::PromoteIfAlone(index)
+        Remedy::PromoteIfAlone(side)
     })
 }
 

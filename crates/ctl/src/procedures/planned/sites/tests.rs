@@ -2,7 +2,7 @@ use primacy_config::Map;
 use primacy_model::{Initialize, Lsn, Timeline, Version};
 use serde_json::{Value, json};
 
-use super::plan::{self, Remedy, Stage};
+use super::plan::{self, Remedy, Side, Stage};
 use crate::procedures::planned::snapshot::Snapshot;
 use crate::procedures::planned::snapshot::tests::{POSITION, assert_obstacle};
 
@@ -194,19 +194,35 @@ fn each_outage_has_one_remedy() {
     leaderless.cluster.leader = None;
     leaderless.remove("w1");
     for (source, target, expected) in [
-        (Some(demoted()), Some(standby()), Some(Remedy::Promote(1))),
-        (Some(ahead), Some(standby()), Some(Remedy::Promote(0))),
-        (Some(demoted()), None, Some(Remedy::PromoteIfAlone(0))),
-        (None, Some(standby()), Some(Remedy::PromoteIfAlone(1))),
+        (
+            Some(demoted()),
+            Some(standby()),
+            Some(Remedy::Promote(Side::Target)),
+        ),
+        (
+            Some(ahead),
+            Some(standby()),
+            Some(Remedy::Promote(Side::Source)),
+        ),
+        (
+            Some(demoted()),
+            None,
+            Some(Remedy::PromoteIfAlone(Side::Source)),
+        ),
+        (
+            None,
+            Some(standby()),
+            Some(Remedy::PromoteIfAlone(Side::Target)),
+        ),
         (
             Some(demoted()),
             Some(leaderless),
-            Some(Remedy::Failover(1, "w2".into())),
+            Some(Remedy::Failover(Side::Target, "w2".into())),
         ),
         (Some(demoted()), Some(west(json!({}))), None),
         (Some(primary()), None, None),
     ] {
-        assert_eq!(plan::remedy([source.as_ref(), target.as_ref()]), expected);
+        assert_eq!(plan::remedy(source.as_ref(), target.as_ref()), expected);
     }
 }
 
