@@ -126,7 +126,7 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             && is_unknown_slot(slot, cluster, &status.global, citus)
         {
             let text = format!(
-                "slot {} on {name} belongs to no member, and a failover loses it. Drop it, add it to ignore_slots, or keep it: {}",
+                "slot {} on {name} belongs to no member, and a failover loses it. Unless its consumer is gone permanently, add it to ignore_slots, or keep it: {}",
                 slot.name,
                 keeping_command(scope, slot)
             );

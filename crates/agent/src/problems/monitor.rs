@@ -395,7 +395,7 @@ impl Monitor {
             && let Some(file) = self.server.later_history_file(timeline).await
         {
             let text = format!(
-                "the archive has {file}, but {name} leads on timeline {timeline}. Move the files of later timelines away"
+                "the archive has {file}, but {name} leads on timeline {timeline}. If a test wrote the later timelines, move their files away"
             );
             findings.push(Problem::new(ProblemKind::ForeignTimeline, name, text));
         }

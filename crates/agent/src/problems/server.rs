@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
+use primacy_model::link::{self, Links};
 use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
 use primacy_postgres::services::OtherService;
 use primacy_postgres::{
@@ -51,6 +53,29 @@ pub(super) fn problems(
         findings.incomplete_slots(server, survey);
     }
     findings.found
+}
+
+/// Returns the advice on a slot that retains WAL. Its consumer may be about to return, and would need a new copy without the slot.
+fn slot_remedy(
+    scope: &str,
+    links: &Links,
+    slot: &str,
+    is_active: bool,
+    is_absent_member: bool,
+) -> String {
+    let mut sites = links.others.values().map(|site| &site.name);
+    if is_active {
+        "Check the consumer and its network".into()
+    } else if is_absent_member {
+        format!("Start that member. If it is gone permanently, run `primacy forget {slot}`")
+    } else if let Some(site) = sites.find(|site| link::slot(site) == slot) {
+        format!(
+            "The site {site} needs that WAL to follow without a new copy. If the disk would fill before it does, run \
+             `primacy edit-config {scope} -s slots.{slot}=null`"
+        )
+    } else {
+        "Start the consumer. Drop the slot only if the consumer is gone permanently, or if the disk would fill".into()
+    }
 }
 
 fn other_files(status: &StatusSnapshot) -> Option<Problem> {
@@ -328,7 +353,7 @@ impl Findings<'_> {
         // A promotion removes the signal file before recovery ends.
         let is_standby = observed.recovery_signal && !observed.restore;
         if let Some(timeline) = fixed.filter(|_| is_standby && !status.may_have_diverged) {
-            self.report(ProblemKind::ForeignTimeline, format!("{name} stays on timeline {timeline}, because the archive or its pg_wal has {:08X}.history of another server. Move the files of later timelines away, then restart {name}", timeline.next().0));
+            self.report(ProblemKind::ForeignTimeline, format!("{name} stays on timeline {timeline}, because the archive or its pg_wal has {:08X}.history of another server. If that was a test, move the files of later timelines away, then restart {name}", timeline.next().0));
         }
     }
 
@@ -459,8 +484,8 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
     fn slots(&mut self, survey: &Survey) {
         let Self { status, name, .. } = *self;
         // A standby moves its copies of the leader's slots only once per pass. The leader reports the originals.
-        let leaders = status
-            .view(Instant::now())
+        let cluster = status.view(Instant::now());
+        let leaders = cluster
             .filter(|it| !it.is_led_by(name))
             .map(|it| &it.status.slots);
         for slot in survey
@@ -476,7 +501,23 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
                 ),
             };
             if slot.bytes > limit {
-                self.report(ProblemKind::SlotRetainsWal, format!("slot {} retains {} of WAL on {name}; {cause}. Drop it, or limit it with max_slot_wal_keep_size", slot.slot, readable_size(slot.bytes)));
+                let is_absent =
+                    cluster.is_some_and(|it| it.absent_members().contains(&slot.slot.as_str()));
+                let remedy = slot_remedy(
+                    &status.scope,
+                    &status.global.links,
+                    slot.slot.as_str(),
+                    slot.active,
+                    is_absent,
+                );
+                self.report(
+                    ProblemKind::SlotRetainsWal,
+                    format!(
+                        "slot {} retains {} of WAL on {name}; {cause}. {remedy}",
+                        slot.slot,
+                        readable_size(slot.bytes)
+                    ),
+                );
             }
         }
     }
@@ -545,6 +586,31 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_on_a_slot_keeps_it_for_a_consumer_that_may_return() {
+        let config = serde_json::json!({link::OTHERS_KEY: {"west": {"name": "west"}}});
+        let links = Links::of(config.as_object().unwrap());
+        for (slot, is_active, is_absent_member, expected) in [
+            (
+                "pg2",
+                false,
+                true,
+                "Start that member. If it is gone permanently",
+            ),
+            ("site_west", false, false, "The site west needs that WAL"),
+            ("site_west", true, false, "Check the consumer"),
+            (
+                "site_east",
+                false,
+                false,
+                "Start the consumer. Drop the slot only if",
+            ),
+        ] {
+            let remedy = slot_remedy("shop", &links, slot, is_active, is_absent_member);
+            assert!(remedy.starts_with(expected), "{remedy}");
+        }
+    }
 
     #[test]
     fn an_archive_fails_if_a_file_waits_too_long() {

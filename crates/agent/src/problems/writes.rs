@@ -18,7 +18,7 @@ pub(super) fn problems(status: &StatusSnapshot, trials: &WriteTrials) -> Vec<Pro
              `ALTER ROLE … SET`"
         )),
         Some(Transactions::Wraparound) => Some(format!(
-            "{name} refuses writing transactions, to prevent a wraparound of their ids. End old transactions, drop unused slots, and \
+            "{name} refuses writing transactions, to prevent a wraparound of their ids. End old transactions, drop slots whose consumers are gone, and \
              run VACUUM in each database"
         )),
         _ => None,

@@ -16,7 +16,7 @@ pub struct Cause {
 /// Returns the problem of a member whose key is gone.
 pub fn absent(slot: &str) -> Problem {
     let text = format!(
-        "{slot} is stopped, or cannot reach the store. Its slot retains WAL until it returns, or until `primacy forget {slot}`"
+        "{slot} is stopped, or cannot reach the store. Its slot retains WAL until it returns. If it is gone permanently, run `primacy forget {slot}`"
     );
     Problem::new(ProblemKind::Stopped, slot, text).about(HOST)
 }
