@@ -36,7 +36,7 @@ impl Salvages {
         let (host, port) = leader.map_or(("LEADER".into(), 5432), |it| (it.host, it.port));
         let step = match status.global.standby_cluster {
             // This cluster is read-only, and its superuser may not log in to the other site.
-            Some(_) => "Copy the directory to the primary's host in the other site. As postgres, run `psql -f load.sql`".into(),
+            Some(_) => "If a test wrote them, or a restore has discarded them, remove the directory. Otherwise copy it to the primary's host in the other site. As postgres, run `psql -f load.sql`".into(),
             None => format!("As postgres, run `{}`", settings.load_command(&host, port)),
         };
         let load = format!(

@@ -31,10 +31,11 @@ pub(super) async fn run(
         }
         replace::require_lead(member, &cluster)?;
         replace::require_replaceable(member, &cluster, &places)?;
-        let outcome = format!(
+        let mut outcome = format!(
             "Would stop the cluster, move its data to {}, and discard all later commits.",
             places.before.display()
         );
+        outcome.extend(replace::site_warnings(&cluster).map(|it| format!("\n{it}")));
         (cluster, places.copy.directory, outcome)
     } else {
         let outcome = "Would start a temporary server on that copy.".into();

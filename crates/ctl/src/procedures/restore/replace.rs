@@ -85,6 +85,13 @@ pub(super) async fn run(
         "The cluster has the data of {}. Start the applications.",
         wanted.target
     ))?;
+    for site in global_config(&cluster).links.others.values() {
+        context.print(format!(
+            "The site {0} must discard the later commits too. Run `primacy check` there. If its members cannot be rewound, run \
+             `primacy reinit {0}` there with their names.",
+            site.name
+        ))?;
+    }
     let before = places.before.display();
     context.print(match places.unarchived() {
         Ok(0) => format!("The former data is in {before}. Delete it when you no longer need it."),
@@ -137,6 +144,9 @@ async fn prepare(
     };
     preparation.make_room().await?;
     progress.step(format!("All commits after {} will be lost, and logical consumers need a new copy of the data.\nStop the applications first. Routers close their sessions.", wanted.target));
+    for warning in site_warnings(cluster) {
+        progress.step(warning);
+    }
     if !context.options.is_set("force")
         && context
             .console
@@ -168,6 +178,16 @@ async fn prepare(
     };
     marker.write(&places.marker)?;
     Ok(marker)
+}
+
+pub(super) fn site_warnings(cluster: &Cluster) -> impl Iterator<Item = String> {
+    let sites = global_config(cluster).links.others.into_values();
+    sites.map(|site| {
+        format!(
+            "The site {} loses those commits too, and may need a new copy.",
+            site.name
+        )
+    })
 }
 
 pub(super) fn require_same_system(cluster: &Cluster, plan: &RestorePlan) -> Result<(), Failure> {

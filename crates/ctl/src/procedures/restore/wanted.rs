@@ -153,7 +153,7 @@ impl Wanted {
                 ))),
                 Err(Error::NotPossible(reason)) if near.is_broken => {
                     Err(Error::NotPossible(format!(
-                        "the backup {0} has missing or damaged files. `--backup {0}` tries it nevertheless. Apart from it, {reason}",
+                        "the backup {0} has missing or damaged files. `--backup {0}` tries it nevertheless, and `primacy backup verify` tests it again. Apart from it, {reason}",
                         near.label
                     )))
                 }
