@@ -90,6 +90,10 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
     if let Some(day) = verify.filter(|day| day.map(|it| it.0) != before.verify) {
         patch["backup"]["verify"] = json!(day.map(|it| it.1));
     }
+    // No later test would end the report of the failed one. Damage has its own record.
+    if verify == Some(None) && before.results.failed_test.is_some() {
+        patch["backup"]["results"]["failed_test"] = json!(null);
+    }
     if !repository.is_archive {
         patch["postgresql"]["parameters"]["archive_command"] = repository.archive_command().into();
     }

@@ -30,9 +30,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         .unwrap_or_default()
         .to_owned();
     if !["enable", "list", "run", "verify"].contains(&action.as_str()) {
-        return Err(context
-            .options
-            .invalid(format!("No such command 'backup {action}'.")));
+        return Err(context.options.unknown_action(&[]));
     }
     let mut member = LocalMember::of(context)?;
     let _owner = member.owner()?.assume()?;

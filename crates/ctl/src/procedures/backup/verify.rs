@@ -65,6 +65,10 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
 
     let lock = directory.with_added_extension("lock");
     let created = std::fs::File::create(&lock).map_err(Failure::file("create", &lock));
+    // A wrong argument says nothing about the backups.
+    if created.is_err() && context.options.text("into").is_some() {
+        return created.map(drop);
+    }
     let _lock = created.is_ok().then(|| host::lock(&lock)).transpose()?;
     let is_recorded = results::cover(member, number).await;
     let test = Test {
