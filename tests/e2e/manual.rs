@@ -94,6 +94,16 @@ async fn a_lost_site_returns_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn tests_of_the_standby_site_and_a_copy_as_root() -> Result<()> {
+    follow(&["tests/manual/site-tests.md"], false).await
+}
+
+#[tokio::test]
+async fn restore_with_a_second_site_and_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/site-restore.md"], false).await
+}
+
+#[tokio::test]
 async fn hosts_lost_in_a_switch_of_sites_as_root() -> Result<()> {
     follow(&["tests/manual/site-switch.md"], false).await
 }
