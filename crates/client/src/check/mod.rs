@@ -4,7 +4,9 @@ pub mod causes;
 mod change;
 mod differences;
 mod downtime;
+mod findings;
 mod incident;
+mod limits;
 mod members;
 mod problems;
 mod prospects;
@@ -23,41 +25,31 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use itertools::Itertools;
-use jiff::{SignedDuration, Timestamp};
-use primacy_config::own_roles;
+use jiff::Timestamp;
 use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
-use primacy_ha::{Forecast, PeerReport, Peers, Rule, SilenceTimeout};
+use primacy_ha::{Forecast, PeerReport, Peers, SilenceTimeout};
 use primacy_model::link::SiteReport;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
     ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile,
-    Severity, shared_addresses,
+    Severity,
 };
 use serde_json::Value;
 
 use crate::http::RequestError;
 use crate::long_operation::{Kind, LongOperation};
-use crate::operations::overrides::leftovers;
 use crate::operations::switchover::hang_advice;
 pub use change::settle_time;
 use downtime::whole_seconds;
+use findings::is_superseded;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
-use report::Doubt;
 pub use report::{Backups, Failover, Period, ProxyFindings, Report};
 use routers::router_advice;
 pub use routers::{distinct_routers, router_line, router_sessions};
 pub use voters::{indispensable_hosts, quorum_warning};
-
-/// Time after which a failover counts as untested.
-const UNTESTED_AGE: SignedDuration = SignedDuration::from_hours(180 * 24);
-/// The limits of every test.
-const NEVER_TESTED: [&str; 2] = [
-    "the promotion itself, and the results of scripts (`primacy drill` tests them)",
-    "passwords in pg_hba.conf, arguments of commands, and settings that sessions change themselves",
-];
 
 /// What is known about a cluster.
 pub struct Facts<'a> {
@@ -190,142 +182,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
     report
 }
 
-/// Returns whether this check knows better than a reported problem. An agent's forecast rests on older facts, and only supplies the start
-/// time of a problem that this check finds too.
-fn is_superseded(
-    problem: &Problem,
-    forecast: &Forecast,
-    hidden: &[&MemberName],
-    of_sites: &[Problem],
-) -> bool {
-    problem.is(ProblemKind::NoCandidate) && !forecast.winners.is_empty()
-        || problem.is(ProblemKind::Unreachable)
-            && hidden.iter().any(|name| ***name == *problem.member)
-        || problem.is(ProblemKind::SiteNotSurvived)
-            && !of_sites.iter().any(|own| own.is_same(problem))
-}
-
 impl Facts<'_> {
-    /// Returns the problems that only the loss of the leader's host would reveal.
-    fn failover_problems(&self, forecast: &Forecast, hidden: &[&MemberName]) -> Vec<Problem> {
-        if self.cluster.is_unlocked() || self.global.pause {
-            return Vec::new();
-        }
-        let mut problems = match forecast.problem(self.scope) {
-            Some(problem) => Vec::from_iter(hidden.is_empty().then_some(problem)),
-            None => self.unintended_exclusions(forecast),
-        };
-        problems.extend(
-            self.majority_lost_with_leader()
-                .or_else(|| self.indispensable_voters()),
-        );
-        problems
-    }
-
-    /// Returns the problems of the store and of each member.
-    fn reported_problems(&self) -> Vec<Problem> {
-        let mut problems = self.store_problems();
-        problems.extend(shared_addresses(self.cluster));
-        let of_members = self
-            .cluster
-            .members
-            .iter()
-            .flat_map(|it| self.member_problems(it));
-        // An agent may have counted the voters while a vote was moving.
-        problems.extend(
-            of_members.filter(|it| !it.is(ProblemKind::StoreSize) || self.store.majority.is_none()),
-        );
-        // A configuration that was copied from another member repeats both connect addresses. They are one problem.
-        let addresses = problems
-            .extract_if(.., |it| it.is(ProblemKind::Address))
-            .collect();
-        problems.extend(Problem::joined(addresses));
-        problems.extend(self.absent_members());
-        problems
-    }
-
-    /// Returns the problems that no single member can find.
-    fn cluster_problems(&self, untested: &[MemberName]) -> Vec<Problem> {
-        let mut problems = Vec::from_iter(self.different_versions());
-        problems.extend(self.unreadable_archives());
-        problems.extend(self.unshared_archives(ArchivedFile::NoDirectory));
-        problems.extend(self.subscription_problems());
-        problems.extend(self.untested_failover());
-        problems.extend(leftovers(self.scope, self.cluster, self.now));
-        if let Some(config) = self
-            .cluster
-            .config
-            .as_ref()
-            .filter(|_| !untested.is_empty())
-        {
-            let of_settings = primacy_config::problems::of_cluster(self.scope, &config.value);
-            problems.extend(Problem::joined(of_settings));
-        }
-        problems
-    }
-
-    /// Returns the warnings that change no exit status.
-    fn advice(&self, is_switchover: bool) -> Vec<Problem> {
-        let members = self.members.values().flatten();
-        let mut advice = Vec::from_iter(members.flat_map(|it| it.advice.clone()));
-        advice.extend(match is_switchover {
-            true => self.indispensable_voters(),
-            false => self.indispensable_standby(),
-        });
-        let settings = self.cluster.config.as_ref().map(|it| &it.value);
-        advice.extend(settings.and_then(|it| own_roles::problem(self.scope, it)));
-        // Another program may collect the files from each host.
-        advice.extend(self.unshared_archives(ArchivedFile::Absent));
-        self.cluster.triage(advice)
-    }
-
-    /// Withdraws the verdict if these facts cannot support it.
-    fn add_doubt(&self, report: &mut Report, forecast: &Forecast, hidden: &[&MemberName]) {
-        let is_critical = |it: &Problem| it.severity == Severity::Critical;
-        if self.store.is_outdated {
-            // Bad news about a former leader is as wrong as good news.
-            let reason = "the leader changed during the tests, or the store stopped responding";
-            report.failover = Failover::Fails(reason.into());
-            report.doubt = Some(Doubt::Outdated);
-            report.incident = None;
-        } else if let Some(Err(error)) = hidden.first().and_then(|it| self.members.get(*it)) {
-            let names = hidden.iter().join(", ");
-            report.failover = Failover::Fails(format!(
-                "this command cannot reach the agents of {names}: {error}"
-            ));
-            report.doubt = Some(Doubt::Untested);
-            report.not_tested.clear();
-        } else if let Failover::Works { .. } = report.failover
-            && let Some(reason) = self.missing_evidence(forecast)
-        {
-            report.failover = Failover::Fails(reason);
-            report.doubt = Some(Doubt::Untested);
-        } else if report.status() == 2
-            && !self.global.pause
-            && report
-                .problems
-                .iter()
-                .filter(|it| is_critical(it))
-                .all(change::is_transient)
-            && let Some(sign) = self.change()
-        {
-            let withheld = report
-                .problems
-                .extract_if(.., |it| is_critical(it))
-                .collect();
-            report.doubt = Some(Doubt::Change { sign, withheld });
-        }
-    }
-
-    /// Returns why these facts cannot support the promise that a change of leader would work.
-    fn missing_evidence(&self, forecast: &Forecast) -> Option<String> {
-        let mut needed = forecast.winners.iter().chain(self.cluster.leader_name());
-        needed.find_map(|name| {
-            let error = self.of(name)?.trial_error.as_ref()?;
-            Some(format!("{name} did not run its tests: {error}"))
-        })
-    }
-
     /// Returns the members that could confirm the winner's commits, if it would need one. After a switchover, the former leader can.
     fn needed_standbys(
         &self,
@@ -402,61 +259,6 @@ impl Facts<'_> {
             .iter()
             .filter(|it| !self.cluster.is_led_by(&it.name));
         standbys.filter(|it| self.is_running(it) && !it.data.tags.nofailover())
-    }
-
-    fn not_tested(&self, untested: &[MemberName]) -> Vec<String> {
-        let mut items = Vec::new();
-        if !untested.is_empty() {
-            let names = untested.iter().join(", ");
-            items.push(format!("logins, files, slots, disks, and the archive on {names} (Patroni, or an older release)"));
-        }
-        let mut parts = Vec::new();
-        for member in self
-            .cluster
-            .leader_member()
-            .into_iter()
-            .chain(self.possible_leaders())
-        {
-            let name = &member.name;
-            let unknown = match self.cluster.is_led_by(name) {
-                true => {
-                    "synchronous_commit of roles and databases, and differences from the standbys"
-                }
-                false => "differences from the leader in settings, access rules, and extensions",
-            };
-            match self.of(name).and_then(|it| it.profile.as_ref()) {
-                Some(Ok(profile)) => {
-                    parts.extend(profile.untested.iter().map(|it| (it.clone(), name)))
-                }
-                Some(Err(error)) => parts.push((format!("{unknown} ({error})"), name)),
-                None => parts.push((unknown.to_owned(), name)),
-            }
-        }
-        for part in parts.iter().map(|(part, _)| part).unique() {
-            let names = parts
-                .iter()
-                .filter(|(it, _)| it == part)
-                .map(|(_, name)| name)
-                .join(", ");
-            items.push(format!("on {names}: {part}"));
-        }
-        if let Some((file, exists)) = self.archived() {
-            let is_open = |it: &&Member| {
-                self.of(&it.name)
-                    .is_some_and(|it| it.has_fetched.is_none_or(|has| !has && !exists))
-            };
-            let names = self
-                .possible_leaders()
-                .filter(is_open)
-                .map(|it| &it.name)
-                .join(", ");
-            items.extend((!names.is_empty()).then(|| {
-                format!("on {names}: the archive (no restore_command has returned {file})")
-            }));
-        }
-        items.extend(self.untested_sites());
-        items.extend(NEVER_TESTED.map(String::from));
-        items
     }
 
     fn is_synchronous(&self) -> bool {
@@ -574,18 +376,6 @@ impl Facts<'_> {
         ))
     }
 
-    fn unreadable_archives(&self) -> impl Iterator<Item = Problem> {
-        self.possible_leaders().filter_map(|Member { name, .. }| {
-            let (file, exists) = self.archived()?;
-            let text = format!(
-                "restore_command on {name} does not return {file}, which the leader has \
-                 archived and can fetch. The agent's log has its error"
-            );
-            (exists && !self.of(name)?.has_fetched?)
-                .then(|| Problem::new(ProblemKind::ArchiveUnreadable, name, text))
-        })
-    }
-
     fn has_fast_failover(&self) -> bool {
         self.is_synchronous()
             && !self.global.primary_silence_timeout.is_zero()
@@ -691,52 +481,6 @@ impl Facts<'_> {
         }
     }
 
-    fn unintended_exclusions(&self, forecast: &Forecast) -> Vec<Problem> {
-        let faults = [
-            Rule::RaceLag,
-            Rule::RaceTimeline,
-            Rule::RaceNotResponding,
-            Rule::RaceDiverged,
-            Rule::RaceWatchdog,
-            Rule::RaceFailsafe,
-        ];
-        let should_lead = |name: &MemberName| {
-            self.of(name).is_some() && self.possible_leaders().any(|it| it.name == *name)
-        };
-        let withdrew = |name: &MemberName| {
-            self.cluster
-                .member(name)
-                .is_some_and(|it| it.data.withdrawn.is_some() && self.is_running(it))
-        };
-        let losers = forecast.losers.iter().filter(|(name, it)| {
-            faults.contains(&it.rule) && (should_lead(name) || withdrew(name))
-        });
-        let problems = losers.map(|(name, it)| {
-            Problem::new(
-                ProblemKind::CannotTakeOver,
-                name,
-                format!("cannot take over: it {} [{}]", it.text, it.rule.id()),
-            )
-        });
-        problems.collect()
-    }
-
-    fn different_versions(&self) -> Option<Problem> {
-        let version = |name| Some((name, self.of(name)?.status["server_version"].as_u64()?));
-        let versions: Vec<_> = self.members.keys().filter_map(version).collect();
-        let list = versions
-            .iter()
-            .map(|(name, it)| format!("{name} {}.{}", it / 10_000, it % 10_000))
-            .join(", ");
-        let text = format!(
-            "the members run different releases of PostgreSQL: {list}. Complete the update"
-        );
-        versions
-            .windows(2)
-            .any(|pair| pair[0].1 != pair[1].1)
-            .then(|| Problem::new(ProblemKind::Versions, self.scope, text))
-    }
-
     fn start_time(&self, name: &MemberName) -> Option<Timestamp> {
         timestamp(self.of(name)?.status["postmaster_start_time"].as_str()?)
     }
@@ -752,16 +496,6 @@ impl Facts<'_> {
             Some(entry) => timestamp(entry.timestamp.as_ref()?),
             None => self.start_time(self.cluster.leader_name()?),
         }
-    }
-
-    fn untested_failover(&self) -> Option<Problem> {
-        let age = self.now.duration_since(self.last_promotion()?);
-        let text = format!(
-            "the leader last changed {} days ago. Test it: `primacy drill {}`",
-            age.as_hours() / 24,
-            self.scope
-        );
-        (age > UNTESTED_AGE).then(|| Problem::new(ProblemKind::Untested, self.scope, text))
     }
 }
 
