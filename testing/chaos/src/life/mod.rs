@@ -3,6 +3,7 @@
 //! [`schedule`] chooses the steps, and [`steps`] performs them. [`operator`] has the procedures of the manual. [`oracle`] compares the
 //! result with the ledger, and with the [`forecast`] of `check`.
 
+mod discarded;
 mod forecast;
 mod interruption;
 mod operator;
@@ -65,7 +66,7 @@ struct Life {
     origin: Origin,
     /// The members and witnesses in service.
     nodes: Vec<Node>,
-    /// Those of the second site, if there is one. The first is a member.
+    /// The members of the second site, if there is one.
     west: Vec<Node>,
     given_up: Vec<GivenUp>,
     newest_host: Host,

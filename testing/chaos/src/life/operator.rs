@@ -140,7 +140,7 @@ impl Life {
     /// Runs the routine commands of the first finding that has some. Returns whether there was one.
     pub(super) async fn follow_advice(&self, leader: Node, report: &Value) -> Result<bool> {
         for finding in findings(report) {
-            // An empty store does not know the members that were given up. The message says to drop their slots.
+            // An empty store does not know the members that were given up. They are gone permanently, so their slots may be dropped.
             if finding["id"] == "slot.unknown"
                 && let Some(slot) = text(&finding["text"]).split(' ').nth(1)
             {

@@ -31,7 +31,7 @@ const TOO_SMALL: [&str; 3] = [
 const ADVICE_DELAY: Duration = Duration::from_secs(20);
 /// Maximum time for a finding to end after the cluster is complete. It leaves time for the advice to take effect.
 const FLAW_TIMEOUT: Duration = Duration::from_secs(45);
-/// Minimum time for which a host stays away: the `ttl` of `init`. `list` does not show the loss of a witness.
+/// Minimum time for which a witness stays away: the `ttl` of `init`. `list` does not show the loss of a witness.
 const ABSENCE_DELAY: Duration = Duration::from_secs(10);
 /// Time after a boot in which a standby that accepts queries may not have replayed all of its WAL.
 const REPLAY_DELAY: Duration = Duration::from_secs(15);
@@ -80,6 +80,12 @@ impl Oracle {
     }
 }
 
+/// No agent takes a backup, so the operator need not wait for one.
+fn lacks_only_a_backup(report: &Value) -> bool {
+    let mut ids = findings(report).map(|it| text(&it["id"]));
+    ids.all(|id| LASTING.contains(&id) || ["backup.missing", "backup.gap"].contains(&id))
+}
+
 impl Life {
     pub(super) fn expect(&mut self, promise: Option<Promise>) {
         self.oracle.promise = promise;
@@ -87,7 +93,9 @@ impl Life {
 
     /// Waits until the cluster has settled without these hosts, and checks it.
     pub(super) async fn verify_without(&mut self, absent: &[Node]) -> Result<()> {
-        sleep(ABSENCE_DELAY.saturating_sub(self.oracle.step_began.elapsed())).await;
+        if absent.iter().any(|it| it.is_witness) {
+            sleep(ABSENCE_DELAY.saturating_sub(self.oracle.step_began.elapsed())).await;
+        }
         let present = Node::without(&self.nodes, absent);
         let roles = self.settled(&present).await?;
         self.verify_rows(roles.leader, &present).await?;
@@ -125,7 +133,7 @@ impl Life {
         let start = Instant::now();
         let calm = poll("a verdict of `check`", async || {
             let calm = self.calm().await?;
-            let is_advised = start.elapsed() > ADVICE_DELAY
+            let is_advised = (start.elapsed() > ADVICE_DELAY || lacks_only_a_backup(&calm.report))
                 && self.follow_advice(calm.roles.leader, &calm.report).await?;
             let flaws = self.flaws(&calm);
             let is_final = flaws.keys().all(|it| self.oracle.flaws.contains(it))
@@ -316,6 +324,9 @@ impl Life {
                     "failover in west".into(),
                     west_report["failover"].to_string(),
                 );
+            }
+            if report["linked_sites"][0]["lag_seconds"].is_null() {
+                flaws.insert("slot of west".into(), "west does not use its slot".into());
             }
             for (site, report, role) in [
                 ("shop", report, "standby"),

@@ -55,6 +55,14 @@ pub(super) enum Kind {
     Link,
     CutLink,
     LoseWestLeader,
+    /// The standby leader is lost and given up, and a new member joins `west`.
+    ReplaceWestLeader,
+    /// `west` is promoted for a test, and demoted. Meanwhile, the first site has a fault.
+    TestWest,
+    /// The same, while the link is cut.
+    TestWestCut,
+    /// `restore --replace` discards commits that `west` has.
+    Restore,
     /// Both sites lose their power, and the first one boots alone.
     StartAlone,
     /// The first site is lost, `west` is promoted, and the first one boots.
@@ -115,6 +123,10 @@ const KINDS: &[(Kind, &str, usize)] = &[
     (Kind::Link, "link", 0),
     (Kind::CutLink, "cut-link", 6),
     (Kind::LoseWestLeader, "lose-west-leader", 8),
+    (Kind::ReplaceWestLeader, "replace-west-leader", 12),
+    (Kind::TestWest, "test-west", 18),
+    (Kind::TestWestCut, "test-west-cut", 18),
+    (Kind::Restore, "restore", 12),
     (Kind::StartAlone, "start-alone", 4),
     (Kind::LoseSite, "lose-site", 8),
     (Kind::SwitchSites, "switch-sites", 4),
@@ -137,6 +149,10 @@ pub(super) enum Variant {
     Late(Resource),
     /// The cut hits all hosts.
     All,
+    /// During a test of `west`, the leader of the first site is lost.
+    Failover,
+    /// During such a test, its PostgreSQL restarts. It keeps its timeline, so `west` can be rewound.
+    Restart,
     /// A switch of sites is interrupted when `switchover-site` prints this word.
     At(&'static str),
 }
@@ -161,6 +177,11 @@ impl Kind {
             ],
             Kind::RollBack => &[(Plain, "prompt", 1), (Late(Resource::Link), "late-link", 1)],
             Kind::Cut(_) => &[(Plain, "one", 1), (All, "all", 1)],
+            Kind::TestWest | Kind::TestWestCut => &[
+                (All, "blackout", 1),
+                (Failover, "failover", 1),
+                (Restart, "restart", 1),
+            ],
             Kind::KillSwitch | Kind::SwitchLoseSource | Kind::SwitchLoseTarget => &[
                 (At("demoting"), "demoting", 1),
                 (At("checkpoint"), "checkpoint", 1),

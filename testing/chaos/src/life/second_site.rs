@@ -20,17 +20,10 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const ISOLATION_DELAY: Duration = Duration::from_secs(2);
 
 impl Life {
-    /// sites.md, "A second site". The witness makes a failover in `west` possible.
+    /// sites.md, "A second site". With three members, one is outside `/sync` when `west` has been the primary site.
     pub(super) async fn link(&mut self, inviter: Node) -> Result<()> {
         self.expect(Some(Promise::PLANNED));
-        let [first, second, witness] = [false, false, true].map(|is_witness| {
-            self.newest_host.0 += 1;
-            Node {
-                is_witness,
-                ..Node::member(self.newest_host, None)
-            }
-        });
-        self.west = vec![first, second, witness];
+        let [first, second, third] = [(); 3].map(|()| self.new_west_member());
         let (inviter, host) = (inviter.host, first.host);
         self.hosts.install(host).await?;
         let script = format!(
@@ -38,13 +31,20 @@ impl Life {
             host.address()
         );
         self.hosts.run_on_workstation(&script).await?.success()?;
-        for node in [second, witness] {
+        for node in [second, third] {
             self.hosts.join(host, node, Origin::Init).await?;
         }
-        for member in [first, second] {
+        for member in &self.west {
             self.clients.add(member.host);
         }
         Ok(())
+    }
+
+    fn new_west_member(&mut self) -> Node {
+        self.newest_host.0 += 1;
+        let node = Node::member(self.newest_host, None);
+        self.west.push(node);
+        node
     }
 
     pub(super) async fn cut_link(&mut self, calm: &Calm) -> Result<()> {
@@ -57,7 +57,8 @@ impl Life {
             .await
     }
 
-    pub(super) async fn lose_west_leader(&mut self, calm: &Calm) -> Result<()> {
+    /// Returns the lost member, which is still off.
+    pub(super) async fn lose_west_leader(&mut self, calm: &Calm) -> Result<Node> {
         self.expect(Some(Promise::PLANNED));
         let lost = self.standby_leader(&self.west).await?;
         let failover = &calm.west_report["failover"];
@@ -67,7 +68,18 @@ impl Life {
         self.hosts.cut_power(&[lost.host]).await?;
         self.verify_west_follows(&[lost], Duration::from_secs(seconds))
             .await?;
-        self.hosts.boot(&[lost.host]).await
+        Ok(lost)
+    }
+
+    pub(super) async fn replace_west_leader(&mut self, calm: &Calm) -> Result<()> {
+        let lost = self.lose_west_leader(calm).await?;
+        self.west.retain(|it| *it != lost);
+        let (inviter, new) = (self.west[0].host, self.new_west_member());
+        self.hosts.join(inviter, new, Origin::Init).await?;
+        self.clients.add(new.host);
+        let command = format!("primacy forget {} --force", lost.name);
+        self.hosts.run(inviter, &command).await?.success()?;
+        self.hosts.discard(lost.host).await
     }
 
     /// Both sites lose their power, and `shop` must start without an answer of `west`.
@@ -116,7 +128,7 @@ impl Life {
         self.switch_back().await
     }
 
-    async fn block_link(&self) -> Result<()> {
+    pub(super) async fn block_link(&self) -> Result<()> {
         for (nodes, others) in [(&self.west, &self.nodes), (&self.nodes, &self.west)] {
             let others = Vec::from_iter(others.iter().map(|it| it.host.address())).join(", ");
             // In the hook `output`, the sender would get an error.
@@ -131,17 +143,17 @@ impl Life {
     }
 
     /// A host that has lost its power has lost its rules too.
-    async fn mend_link(&self, running: &[Node]) -> Result<()> {
+    pub(super) async fn mend_link(&self, running: &[Node]) -> Result<()> {
         for node in Node::members(running) {
             self.hosts
-                .run(node.host, "nft delete table ip sites")
+                .run(node.host, "nft 'add table ip sites; delete table ip sites'")
                 .await?
                 .success()?;
         }
         Ok(())
     }
 
-    async fn await_finding(&self, node: Node, id: &str) -> Result<()> {
+    pub(super) async fn await_finding(&self, node: Node, id: &str) -> Result<()> {
         let found = poll(
             &format!("`check` on {} to report {id}", node.host),
             async || {

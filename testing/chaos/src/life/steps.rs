@@ -7,7 +7,7 @@ use primacy_testkit::hosts::{Host, Node};
 use tokio::time::sleep;
 
 use super::forecast::Promise;
-use super::schedule::{Kind, Step, Target, Work};
+use super::schedule::{Kind, Step, Target, Variant, Work};
 use super::{Calm, GivenUp, Life};
 
 /// No member joins a cluster of this size. Hosts that return may exceed it by one.
@@ -45,7 +45,14 @@ impl Life {
             Kind::Snapshot | Kind::ColdSnapshot => self.snapshot.is_none(),
             Kind::Renew => is_member,
             Kind::Link => is_member && self.west.is_empty(),
+            Kind::TestWest | Kind::TestWestCut => {
+                has_west
+                    && (step.variant != Variant::Failover
+                        || calm.report["failover"]["works"] == true)
+            }
             Kind::CutLink
+            | Kind::ReplaceWestLeader
+            | Kind::Restore
             | Kind::LoseWestLeader
             | Kind::StartAlone
             | Kind::LoseSite
@@ -153,7 +160,14 @@ impl Life {
             Kind::RenewLose => self.renew_and_lose(node, calm).await?,
             Kind::Link => self.link(node).await?,
             Kind::CutLink => self.cut_link(calm).await?,
-            Kind::LoseWestLeader => self.lose_west_leader(calm).await?,
+            Kind::LoseWestLeader => {
+                let lost = self.lose_west_leader(calm).await?;
+                self.hosts.boot(&[lost.host]).await?;
+            }
+            Kind::ReplaceWestLeader => self.replace_west_leader(calm).await?,
+            Kind::TestWest => self.test_west(step.variant, calm).await?,
+            Kind::TestWestCut => self.test_west_cut(step.variant, calm).await?,
+            Kind::Restore => self.restore(node).await?,
             Kind::StartAlone => self.start_alone().await?,
             Kind::LoseSite => self.lose_site(calm).await?,
             Kind::SwitchSites => self.switch_sites().await?,

@@ -32,6 +32,7 @@ struct Shared {
     errors: File,
     interval: Duration,
     ledger: Mutex<Ledger>,
+    unrecorded: Mutex<Vec<Host>>,
 }
 
 impl Clients {
@@ -43,6 +44,7 @@ impl Clients {
             errors: File::create(hosts.logs.join("clients.log"))?,
             interval,
             ledger: Mutex::default(),
+            unrecorded: Mutex::default(),
         };
         let mut clients = Clients {
             shared: Arc::new(shared),
@@ -66,6 +68,11 @@ impl Clients {
                 sleep(RECONNECT_DELAY).await;
             }
         });
+    }
+
+    /// Keeps the commits of the clients on these hosts out of the ledger, until the next call.
+    pub fn set_unrecorded(&self, hosts: Vec<Host>) {
+        *self.shared.unrecorded() = hosts;
     }
 
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -118,6 +125,12 @@ impl Shared {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn unrecorded(&self) -> MutexGuard<'_, Vec<Host>> {
+        self.unrecorded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn psql(&self, host: Host) -> Result<Command> {
         let way = match host {
             Host::APP => {
@@ -157,13 +170,15 @@ impl Shared {
             let row = session.request(&insert).await?;
             let (server, timeline) = row.split_once('|').context("the row has one column")?;
             let (port, timeline) = (server.parse()?, u32::from_str_radix(timeline, 16)?);
-            self.ledger().acknowledged.push(Acknowledged {
-                entry: *entry,
-                sent,
-                at: Instant::now(),
-                port,
-                timeline,
-            });
+            if !self.unrecorded().contains(&host) {
+                self.ledger().acknowledged.push(Acknowledged {
+                    entry: *entry,
+                    sent,
+                    at: Instant::now(),
+                    port,
+                    timeline,
+                });
+            }
             sleep(self.interval).await;
         }
     }
