@@ -6,11 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
-use primacy_dcs::Store;
+use primacy_dcs::{Majority, Store};
+use primacy_ha::Forecast;
 use primacy_model::{
-    Cluster, Member, PostmasterIdentity, Problem, ProblemKind, Readiness, Role, Severity, State,
+    Cluster, Member, PostmasterIdentity, Problem, ProblemKind, Readiness, RefusedLogins, Role,
+    Severity, State, Version,
 };
-use primacy_postgres::{LoginRole, Server, Survey};
+use primacy_postgres::{DiskSpace, LoginRole, Server, Survey};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -80,6 +82,15 @@ struct Memory {
     costly: Option<CostlyResults>,
 }
 
+/// The results that only one round uses.
+struct Facts {
+    of_store: Vec<Problem>,
+    majority: Option<Majority>,
+    disk: Option<DiskSpace>,
+    forecast: Option<Forecast>,
+    promise_end: Option<Instant>,
+}
+
 struct CostlyResults {
     at: Instant,
     postmaster: Option<PostmasterIdentity>,
@@ -93,7 +104,7 @@ impl Monitor {
     /// Runs for as long as the agent does.
     pub(crate) async fn run(mut self, mut checks: mpsc::Receiver<CheckRequest>) {
         let mut memory = Memory::default();
-        let mut seen = symptoms(&self.status());
+        let mut seen = Symptoms::of(&self.status());
         let mut due = Instant::now() + CHANGE_DELAY;
         let mut trials = self.server.write_trials();
         loop {
@@ -112,7 +123,7 @@ impl Monitor {
                     continue;
                 }
                 Ok(()) = self.status.changed() => {
-                    let current = symptoms(&self.status());
+                    let current = Symptoms::of(&self.status());
                     if seen != current {
                         seen = current;
                         memory.needs_trials = true;
@@ -161,8 +172,19 @@ impl Monitor {
     /// Finds and publishes the problems. Returns when the next round is due.
     async fn round(&self, memory: &mut Memory, is_check: bool) -> Instant {
         let (status, effective) = (self.status(), Arc::clone(&self.configuration.borrow()));
-        // The members see each other's changes within two passes.
-        let delay = 2 * status.global.loop_wait;
+        let facts = self.collect(memory, &status, &effective, is_check).await;
+        let findings = self.find(memory, &status, &effective, &facts).await;
+        self.report(memory, &status, facts, findings).await
+    }
+
+    /// Runs the tests that are due.
+    async fn collect(
+        &self,
+        memory: &mut Memory,
+        status: &StatusSnapshot,
+        effective: &Arc<Effective>,
+        is_check: bool,
+    ) -> Facts {
         let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
         if is_thorough
             || memory.own_file.problem.is_some()
@@ -173,7 +195,7 @@ impl Monitor {
         {
             memory
                 .own_file
-                .test(&self.own_file, &effective, deadline())
+                .test(&self.own_file, effective, deadline())
                 .await;
         }
         let needs_trials = std::mem::take(&mut memory.needs_trials);
@@ -187,57 +209,81 @@ impl Monitor {
         };
         let ((of_store, majority), disk, _, _) = tokio::join!(
             store::problems(
-                &status,
+                status,
                 &effective.local.dcs,
                 self.store.as_ref(),
                 self.node.as_ref()
             ),
             self.server.disk_space(deadline()),
             unless_overloaded(Box::pin(
-                self.examine_server(memory, &status, &effective, is_check)
+                self.examine_server(memory, status, effective, is_check)
             )),
             unless_overloaded(trials),
         );
         memory
             .backups
-            .update(&status, &effective.local, &self.server, is_thorough)
+            .update(status, &effective.local, &self.server, is_thorough)
             .await;
         memory
             .salvages
-            .update(&self.server, &status, deadline())
+            .update(&self.server, status, deadline())
             .await;
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let certificates = &mut memory.certificates;
         let witnesses = expiry::witnesses(majority.as_ref(), &memory.cluster);
         (certificates.update(&effective.local, &settings, survey, &witnesses, is_thorough)).await;
+        Facts {
+            of_store,
+            majority,
+            disk,
+            forecast: cluster::forecast(status),
+            promise_end: promise_end(status),
+        }
+    }
+
+    /// Returns all that is wrong now, however briefly.
+    async fn find(
+        &self,
+        memory: &mut Memory,
+        status: &StatusSnapshot,
+        effective: &Effective,
+        facts: &Facts,
+    ) -> Vec<Problem> {
+        let Facts {
+            of_store,
+            majority,
+            disk,
+            forecast,
+            promise_end,
+        } = facts;
         let (name, scope, wall) = (&status.name, &status.scope, Timestamp::now());
-        let forecast = cluster::forecast(&status);
+        let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let trials = self.server.write_trials().borrow().clone();
         let mut findings = [
-            of_store,
-            cluster::problems(&status, &effective.local),
-            server::problems(&status, &self.server, survey, disk.as_ref()),
-            writes::problems(&status, &trials),
-            steps::problems(&status),
+            of_store.clone(),
+            cluster::problems(status, &effective.local),
+            server::problems(status, &self.server, survey, disk.as_ref()),
+            writes::problems(status, &trials),
+            steps::problems(status),
             Vec::from_iter(overload::problem(name)),
-            certificates.problems(name, scope, wall),
+            memory.certificates.problems(name, scope, wall),
             expiry::of_routers(scope, &self.routers.statuses(), wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
-            super::ignored::problems(&status, &self.server),
-            super::subscriptions::problems(&status),
-            configured::of_member(&effective),
-            cluster::expired_slots(&status),
-            self.routers.problems(&status, survey),
-            memory.backups.problems(&status, survey),
+            super::ignored::problems(status, &self.server),
+            super::subscriptions::problems(status),
+            configured::of_member(effective),
+            cluster::expired_slots(status),
+            self.routers.problems(status, survey),
+            memory.backups.problems(status, survey),
             Vec::from_iter(memory.own_file.problem.clone()),
-            memory.salvages.problems(&status, &settings),
+            memory.salvages.problems(status, &settings),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
         let refusal = (memory.costly.as_ref()).and_then(|it| it.superuser_refusal.as_ref());
         findings.extend(refusal.map(|error| server::rewind_refused(name, &settings, error)));
         let last_backup = memory.backups.last_backup();
-        findings.extend(server::archive_gap(&status, &self.server, last_backup));
+        findings.extend(server::archive_gap(status, &self.server, last_backup));
         let archiver = survey.and_then(|it| it.archiver.as_ref());
         if let Some(mut problem) = archiver.and_then(|it| server::archive_fails(name, it)) {
             if let Some(error) = server::archive_error(&self.collected_log().await) {
@@ -245,57 +291,67 @@ impl Monitor {
             }
             findings.push(problem);
         }
-        if let Some(symptom) = memory.checkpoints.symptom(&status, survey) {
+        if let Some(symptom) = memory.checkpoints.symptom(status, survey) {
             findings.push(steps::checkpoint_fails(
                 name,
                 &symptom,
                 &self.collected_log().await,
             ));
         }
-        findings.extend(cluster::of_linked_sites(&status).cloned());
+        findings.extend(cluster::of_linked_sites(status).cloned());
         if findings.iter().any(|it| it.is(ProblemKind::SiteSuperseded)) {
             findings.retain(|it| !it.is(ProblemKind::NotPromoted));
         }
         let of_upgrade = status.upgrade_problem.clone();
         findings.extend(of_upgrade.map(|(kind, text)| Problem::new(kind, &status.name, text)));
-        let promise_end = promise_end(&status);
-        findings.extend(promise_end.map(|end| promised(&status, end)));
+        findings.extend(promise_end.map(|end| promised(status, end)));
         match forecast.as_ref().and_then(|it| it.problem(&status.scope)) {
             Some(problem) => findings.push(problem),
-            None => findings.extend(cluster::site_problems(&status, majority.as_ref())),
+            None => findings.extend(cluster::site_problems(status, majority.as_ref())),
         }
         if status.failures.keeps_crashing() {
             findings.push(server::keeps_crashing(name, &self.collected_log().await));
         }
-        let now = Instant::now();
-        if cluster::lacks_wal(&status) {
+        if cluster::lacks_wal(status) {
             // The test uses the standby's slot, which must not disturb a receiver that is about to connect.
             let has_lasted = memory
                 .list
                 .found_at(ProblemKind::NotStreaming)
-                .is_some_and(|at| now >= at + delay);
-            findings.push(self.not_streaming(&status, has_lasted).await);
+                .is_some_and(|at| at.elapsed() >= confirmation_delay(status));
+            findings.push(self.not_streaming(status, has_lasted).await);
         }
+        findings
+    }
+
+    /// Logs and publishes the findings that have lasted. Returns when the next round is due.
+    async fn report(
+        &self,
+        memory: &mut Memory,
+        status: &StatusSnapshot,
+        facts: Facts,
+        findings: Vec<Problem>,
+    ) -> Instant {
+        let (delay, now, wall) = (confirmation_delay(status), Instant::now(), Timestamp::now());
         if let Some(view) = status.view.as_ref().filter(|it| it.config.is_some()) {
             memory.cluster = Arc::clone(view);
         }
         let findings = memory.cluster.triage(Problem::joined(findings));
         for change in memory.list.update(findings, delay, now, wall) {
-            self.log(&status, change);
+            self.log(status, change);
         }
 
         let problems = memory.list.problems();
         let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
         let diagnosis = Diagnosis {
             last_backup: memory.backups.last_backup(),
-            restorable: memory.backups.periods(&status),
+            restorable: memory.backups.periods(status),
             lost_commits: self.server.lost_commits(),
             problems,
             survey: memory.survey.clone(),
-            free_bytes: disk.map(|it| it.free),
-            candidates: forecast.map(|it| it.candidates()),
+            free_bytes: facts.disk.map(|it| it.free),
+            candidates: facts.forecast.map(|it| it.candidates()),
             clock_offset: memory.costly.as_ref().and_then(|it| it.clock_offset),
-            majority,
+            majority: facts.majority,
             expiries: memory.certificates.dates(memory.survey.as_ref()),
         };
         let _ = self
@@ -308,7 +364,7 @@ impl Monitor {
             } else {
                 INTERVAL
             };
-        let regular = promise_end.map_or(regular, |end| regular.min(end));
+        let regular = facts.promise_end.map_or(regular, |end| regular.min(end));
         memory
             .list
             .unconfirmed_since()
@@ -484,6 +540,11 @@ impl Monitor {
     }
 }
 
+/// Returns how long a finding must last to be a problem. The members see each other's changes within two passes.
+fn confirmation_delay(status: &StatusSnapshot) -> Duration {
+    2 * status.global.loop_wait
+}
+
 fn deadline() -> Instant {
     Instant::now() + TEST_TIMEOUT
 }
@@ -505,61 +566,75 @@ fn promised(status: &StatusSnapshot, end: Instant) -> Problem {
     Problem::new(ProblemKind::Promised, &status.name, text)
 }
 
-/// Returns the parts of the status whose change may start or end a problem.
-fn symptoms(status: &StatusSnapshot) -> impl PartialEq + use<> {
-    let (server, failures) = (&status.observation, &status.failures);
-    let cluster = status.view.as_ref().map(|it| {
-        (
-            it.leader.is_some(),
-            it.sync.version,
-            it.members.len(),
-            it.config.as_ref().map(|it| it.version),
-            it.status.retain_slots.len(),
-        )
-    });
-    let flags = [
-        failures.store.is_some(),
-        failures.copy.is_some(),
-        server.probes.stalled_transfer.is_some(),
-        failures.start.is_some(),
-        failures.keeps_crashing(),
-        failures.was_stopped_externally(),
-        status.job.is_some(),
-        status.may_have_diverged,
-        status.replay.is_lagging,
-        status.watchdog_failed,
-        overload::is_overloaded(),
-        server.probes.is_answered(),
-        server.readiness == Readiness::Rejecting,
-        cluster::commits_wait(status),
-        cluster::lacks_wal(status),
-        promise_end(status).is_some(),
-    ];
-    (
-        status.state,
-        status.role,
-        status.fence,
-        [&status.upgrade_problem, &status.data_problem]
-            .map(|it| it.as_ref().map(|(kind, _)| *kind)),
-        server.probes.refused_logins,
-        status.advice.clone(),
-        (
-            server.archive_failure.is_some(),
-            status.failures.refused_write.is_some(),
-            Vec::from_iter(cluster::of_linked_sites(status).map(|it| it.id.clone())),
-            failures
-                .steps
-                .iter()
-                .filter(|it| it.keeps_failing())
-                .count(),
-        ),
-        [
-            cluster::observed_slots(status).len(),
-            super::subscriptions::asynchronous_writers(status).len(),
-        ],
-        cluster,
-        flags,
-    )
+/// The parts of the status whose change may start or end a problem.
+#[derive(PartialEq)]
+struct Symptoms {
+    state: State,
+    role: Role,
+    fence: Option<&'static str>,
+    advice: Option<primacy_ha::Advice>,
+    refused_logins: RefusedLogins,
+    own_problems: [Option<ProblemKind>; 2],
+    site_problems: Vec<String>,
+    key_versions: [Option<Version>; 2],
+    counts: [usize; 5],
+    conditions: Vec<bool>,
+}
+
+impl Symptoms {
+    fn of(status: &StatusSnapshot) -> Self {
+        let (server, failures) = (&status.observation, &status.failures);
+        let view = status.view.as_deref();
+        Symptoms {
+            state: status.state,
+            role: status.role,
+            fence: status.fence,
+            advice: status.advice.clone(),
+            refused_logins: server.probes.refused_logins,
+            own_problems: [&status.upgrade_problem, &status.data_problem]
+                .map(|it| it.as_ref().map(|(kind, _)| *kind)),
+            site_problems: cluster::of_linked_sites(status)
+                .map(|it| it.id.clone())
+                .collect(),
+            key_versions: [
+                view.and_then(|it| it.sync.version),
+                view.and_then(|it| Some(it.config.as_ref()?.version)),
+            ],
+            counts: [
+                view.map_or(0, |it| it.members.len()),
+                view.map_or(0, |it| it.status.retain_slots.len()),
+                failures
+                    .steps
+                    .iter()
+                    .filter(|it| it.keeps_failing())
+                    .count(),
+                cluster::observed_slots(status).len(),
+                super::subscriptions::asynchronous_writers(status).len(),
+            ],
+            conditions: vec![
+                view.is_some(),
+                view.is_some_and(|it| it.leader.is_some()),
+                server.archive_failure.is_some(),
+                failures.refused_write.is_some(),
+                failures.store.is_some(),
+                failures.copy.is_some(),
+                server.probes.stalled_transfer.is_some(),
+                failures.start.is_some(),
+                failures.keeps_crashing(),
+                failures.was_stopped_externally(),
+                status.job.is_some(),
+                status.may_have_diverged,
+                status.replay.is_lagging,
+                status.watchdog_failed,
+                overload::is_overloaded(),
+                server.probes.is_answered(),
+                server.readiness == Readiness::Rejecting,
+                cluster::commits_wait(status),
+                cluster::lacks_wal(status),
+                promise_end(status).is_some(),
+            ],
+        }
+    }
 }
 
 /// Returns the seconds by which this host's clock is ahead of the leader's. Patroni also answers `GET /history` from memory.
