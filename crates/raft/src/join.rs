@@ -370,7 +370,8 @@ async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
 }
 
 fn no_store_reason(core: &Core) -> String {
-    let voters = core.learned.lock().members.iter().join(", ");
+    let known = core.learned.lock().members.clone();
+    let voters = known.iter().filter(|it| **it != core.addr).join(", ");
     let voters = if voters.is_empty() { "one" } else { &voters };
     format!(
         "this host has no data of the store, and reaches no host that has. Start {voters}. If all voters are lost permanently, \
