@@ -144,6 +144,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         linked_sites: (cluster.leader_name().and_then(|it| facts.of(it)))
             .map_or_else(Vec::new, |it| SiteReport::list_of(&it.status)),
         is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
+        needs_election: !is_switchover && facts.leader_hosts_store_leader(),
         backups: facts.backups(),
         advice: facts.advice(is_switchover),
         is_switchover,

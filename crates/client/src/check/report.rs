@@ -24,6 +24,8 @@ pub struct Report {
     pub failover: Failover,
     /// The leader is too new for a fast failover.
     pub is_leader_new: bool,
+    /// The store would lose its leader too. Its timeouts are unknown, so the forecast omits that time.
+    pub needs_election: bool,
     /// Why `failover` is no verdict.
     pub doubt: Option<Doubt>,
     /// The question was about a switchover.
@@ -155,6 +157,7 @@ impl Report {
             failover,
             incident: None,
             is_leader_new: false,
+            needs_election: false,
             doubt: None,
             operation: None,
             is_switchover: false,
@@ -332,6 +335,10 @@ impl Report {
                     &format!("The unlogged tables in these databases would be empty: {names}.\n");
             }
             text.extend(self.replay.iter().map(|it| escape::line(&it.text()) + "\n"));
+            if self.needs_election {
+                text += "It takes longer if the whole host is lost: the store must then elect a leader, \
+                         which starts the lease again.\n";
+            }
             if self.is_leader_new {
                 text += "The leader is new. A failover is faster after its first ttl.\n";
             } else if self.awaits_repair {

@@ -129,6 +129,20 @@ impl Facts<'_> {
         .filter(|it| !it.is_empty())
     }
 
+    /// Returns whether the leader's host also runs the leader of an external store. The store's next leader starts all leases again.
+    pub(super) fn leader_hosts_store_leader(&self) -> bool {
+        let host = self
+            .cluster
+            .leader_member()
+            .and_then(|it| Some(it.data.connection()?.host));
+        let external = self.store.majority.iter().filter(|it| !it.is_embedded);
+        external
+            .flat_map(|it| &it.members)
+            .filter(|it| it.state == StoreMemberState::Leader)
+            .filter_map(|it| endpoint(&it.address))
+            .any(|it| !is_local(&it.host) && Some(it.host) == host)
+    }
+
     /// Returns the problem of a store whose other members could not form a majority.
     pub(super) fn majority_lost_with_leader(&self) -> Option<Problem> {
         let majority = self
