@@ -1,6 +1,7 @@
 //! Finds the keys that no agent reads, and the values that its parsers would skip without a warning.
 
 use primacy_model::ProblemKind;
+use primacy_model::link::SWITCH_KEY;
 use serde_json::Value;
 
 use crate::parameters::values::parameter_names;
@@ -10,8 +11,6 @@ use crate::tree::object;
 use crate::{Map, Warning};
 
 const PARAMETERS: &str = "postgresql.parameters";
-/// The key with which a switchover between two sites records its progress.
-const SITE_SWITCHOVER: &str = "site_switchover";
 /// Prefix of keys that operators and their tools keep in the configuration for themselves.
 const OWN_PREFIX: &str = "x-";
 /// Maximum number of unknown keys that are reported for one section. Each is compared with about 500 names.
@@ -39,7 +38,7 @@ pub(crate) fn of_cluster(tree: &Map, misplaced: &[&str], warnings: &mut Vec<Warn
         }
     };
     unknown("", tree, &|key, _| {
-        key == SITE_SWITCHOVER || misplaced.contains(&key)
+        key == SWITCH_KEY || misplaced.contains(&key)
     });
     unknown("postgresql", postgresql, &|key, value| {
         // A member's own file may list the method.

@@ -850,7 +850,7 @@ rules! {
         remedy: "None.",
     }
     SyncOff = "sync.off" {
-        condition: "When synchronous mode is turned off, `/sync` is deleted first, and `synchronous_standby_names` is reset afterwards.",
+        condition: "When synchronous mode is turned off, `/sync` is deleted first, and `synchronous_standby_names` is reset afterwards. A standby leader also deletes `/sync`, except during a switch of sites.",
         reason: "Members in `/sync` would otherwise count as complete although commits no longer wait for them.",
         remedy: "None.",
     }
@@ -952,9 +952,9 @@ rules! {
         remedy: "To make the cluster independent again, run `primacy promote-cluster`.",
     }
     StandbyClusterSuperseded = "standby-cluster.superseded" {
-        condition: "A site that starts asks its linked sites first, and stays read-only if one was promoted later than itself. Without a response within 3 s, it starts.",
+        condition: "A site that starts asks its linked sites first, and stays read-only if one was promoted in its absence. Without a response within 3 s, it starts.",
         reason: "The hosts of a lost site boot when the power returns, and clients may still reach them.",
-        remedy: "Run `primacy demote-cluster` to follow the other site. If its promotion was only a test, run `primacy promote-cluster` here instead.",
+        remedy: "If that promotion was a test, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.",
     }
     StandbyClusterGiveUp = "standby-cluster.give-up" {
         condition: "A standby leader releases the lock before `reinit`. It also does so if its WAL has diverged, no rewind is possible now, and another member can lead.",
@@ -984,7 +984,7 @@ rules! {
     }
 
     OperatorRestart = "operator.restart" {
-        condition: "PostgreSQL is restarted because an operator or a schedule requested it, or because a parameter needs it.",
+        condition: "PostgreSQL is restarted because an operator or a schedule requested it.",
         reason: "The request is carried out between two other operations.",
         remedy: "None.",
     }

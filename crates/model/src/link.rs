@@ -15,6 +15,8 @@ use crate::{Lsn, Problem, Timeline, slot_name};
 pub const OWN_KEY: &str = "x-primacy-site";
 /// The key of `/config` with the records of the other sites, each under the [`slot_name`] of its name.
 pub const OTHERS_KEY: &str = "x-primacy-sites";
+/// The key of `/config` that marks the demoted site of an unfinished `switchover-site`.
+pub const SWITCH_KEY: &str = "site_switchover";
 /// The parameter that contains the [`Announcement`] as JSON.
 pub const PARAMETER: &str = "primacy.site";
 pub const SLOT_PREFIX: &str = "site_";
@@ -30,14 +32,11 @@ pub struct Site {
     pub name: String,
     /// The members. All sites use the same port.
     pub hosts: Vec<String>,
-    /// Of two primary sites, the one with the higher term was promoted later. A standby site keeps its term above that of its primary
-    /// site, so this holds for every way to promote it.
+    /// A primary site supersedes one with a lower term. Sites that are known to have accepted writes together have the same term. A
+    /// standby site keeps its term above that of its primary site, which covers a promotion by `edit-config`.
     pub term: u64,
     /// Counts the changes of `hosts`. A server without an agent keeps announcing an old record.
     pub revision: u64,
-    /// This cluster, as the primary site, has had a slot for that site. The removal of the slot ends the link.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_slot: bool,
 }
 
 /// The records of `/config`.
@@ -62,12 +61,6 @@ impl Links {
             others: others.map(|it| (slot_name(&it.name), it)).collect(),
         }
     }
-
-    /// Returns this site's term after a promotion. The time covers terms of which this site has not learned.
-    pub fn term_of_promotion(&self, now: Timestamp) -> u64 {
-        let later = self.others.values().map(|it| it.term.saturating_add(1));
-        later.fold(self.own.term.max(now.as_second().unsigned_abs()), u64::max)
-    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +80,8 @@ pub struct Answer {
     pub position: (Timeline, Lsn),
     /// The server accepts writes, and the local timeline is not one of its ancestors.
     pub lacks_local_timeline: bool,
+    /// The server accepts writes, and its history has left the local one at this position.
+    pub fork: Option<Lsn>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,6 +120,9 @@ pub struct SiteReport {
     pub last_contact: Option<Timestamp>,
     /// Both are primary sites, and this one has created a timeline that the other one lacks.
     pub has_forked: bool,
+    /// Both are primary sites, and this one has written so much WAL since they diverged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diverged_bytes: Option<u64>,
     #[serde(skip)]
     pub problem: Option<Problem>,
 }

@@ -7,6 +7,7 @@ use primacy_config::problems::of_edit;
 use primacy_config::scalar::{patch, same};
 use primacy_config::{GlobalConfig, Warning};
 use primacy_dcs::{Expected, Outcome, StoreError};
+use primacy_ha::link::changes::keep_records;
 use primacy_model::{Cluster, Version};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -60,6 +61,9 @@ impl Api {
     ) -> Result<Answer, Answer> {
         self.refuse_unusable(&config)?;
         let cluster = self.read_cluster().await?;
+        if let Some(stored) = &cluster.config {
+            keep_records(&stored.value, &mut config);
+        }
         self.guard_pause(&cluster, &mut config).await?;
         let stored = cluster.config.map(|stored| Value::Object(stored.value));
         let config = Value::Object(config);

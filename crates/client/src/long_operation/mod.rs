@@ -143,7 +143,7 @@ impl LongOperation {
         let is_upgrading = cluster.refusal_during_upgrade().is_some()
             || (cluster.upgrade_record()).is_some_and(|it| it.phase == UpgradePhase::Preparing);
         let is_demoted = global.standby_cluster.is_some()
-            && config.is_some_and(|it| it.contains_key("site_switchover"));
+            && config.is_some_and(|it| it.contains_key(primacy_model::link::SWITCH_KEY));
         let recorded = [
             is_upgrading.then_some(Upgrade),
             is_for_restore(cluster).then_some(Restore),

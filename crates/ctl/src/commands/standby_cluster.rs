@@ -3,7 +3,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_client::members::leader;
 use primacy_client::{Remote, Target, global_config};
-use primacy_model::{Cluster, MemberName, ProblemKind, Role, State, link};
+use primacy_ha::link::changes;
+use primacy_model::link::SiteRole;
+use primacy_model::{Cluster, Member, MemberName, ProblemKind, Role, State};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -12,8 +14,7 @@ use crate::clusters::Clusters;
 use crate::console::ErrorStream;
 use crate::context::Context;
 use crate::error::refuse;
-use crate::procedures::planned::returning::Return;
-use crate::procedures::planned::upstreams::promotion_risk;
+use crate::procedures::planned::{returning, upstreams};
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
 
@@ -63,10 +64,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         Kind::Demote => remote_primary(context)?,
         Kind::Promote => Map::new(),
     };
-    let lacks_upstream = kind == Kind::Demote
-        && ["host", "port", "restore_command"]
-            .iter()
-            .all(|key| !section.contains_key(*key));
+    let lacks_upstream = kind == Kind::Demote && !changes::names_upstream(&section);
     if lacks_upstream && context.program != Program::Primacy {
         refuse!("{NO_UPSTREAM}");
     }
@@ -84,59 +82,46 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         refuse!("Cluster has no leader, {noun} is not possible");
     };
     if leader.data.role == Some(kind.target_role()) {
-        refuse!("Cluster is already in the required state");
+        let supersedes = kind == Kind::Promote
+            && is_linked
+            && changes::can_supersede(&links, &returning::reports(&remote, &leader).await);
+        if !supersedes {
+            refuse!("Cluster is already in the required state");
+        }
+        context.warn("this site already accepts writes. After this promotion, the other site stays read-only when it starts");
     }
     context.print("Current cluster topology")?;
     context.show_all(&target, &clusters)?;
-    if kind == Kind::Promote
-        && context.program == Program::Primacy
-        && let Some(section) = &global_config(cluster).standby_cluster
-        && let Some(risk) = promotion_risk(&remote, &leader, section).await
-    {
-        context.warn(risk);
-    }
     let scope = &target.scope;
     let progress = ErrorStream::of(&context.console);
-    let mut returning = None;
-    if is_linked && (lacks_upstream || section.contains_key("host")) {
-        match Return::plan(&progress, &remote, scope, cluster, &leader, section.clone()).await {
-            Ok(plan) => {
-                context.print(plan.notes.join("\n"))?;
-                returning = Some(plan);
+    let (patch, upstream) = match kind {
+        Kind::Promote => (
+            confirmed_promotion(context, &remote, scope, cluster, &leader).await?,
+            None,
+        ),
+        Kind::Demote => {
+            let config = stored_config(cluster);
+            let demotion = match is_linked {
+                true => returning::plan(&progress, &remote, &config, &leader, section).await,
+                false => changes::demote(&config, section, &[], None),
+            };
+            let Some(demotion) = demotion else {
+                refuse!(
+                    "no other site is known to accept writes. To exchange the roles, use `primacy switchover-site`. Otherwise add \
+                     --host. Nothing was changed"
+                );
+            };
+            for note in returning::notes(scope, &demotion) {
+                context.print(note)?;
             }
-            Err(reason) if lacks_upstream => refuse!("{reason}. Nothing was changed"),
-            // In a switch by hand, the other site is promoted afterwards.
-            Err(_) => {}
+            confirm(context, kind, scope).await?;
+            (demotion.patch, demotion.upstream)
         }
-    }
-    if kind == Kind::Promote
-        && leader
-            .data
-            .problems
-            .iter()
-            .any(|it| it.is(ProblemKind::SiteSuperseded))
-    {
-        context.warn(
-            "another site has been promoted: after this promotion, both sites will accept writes",
-        );
-    }
-    let question = format!("Are you sure you want to {verb} {scope} cluster?");
-    let refusal = format!("Aborted cluster {noun}");
-    context.confirm(&question, &refusal).await?;
-
-    let patch = match (kind, &returning) {
-        (Kind::Demote, Some(plan)) => plan.patch.clone(),
-        (Kind::Demote, None) => json!({"standby_cluster": section}),
-        (Kind::Promote, _) if is_linked => {
-            let term = links.term_of_promotion(Timestamp::now());
-            json!({"standby_cluster": null, "site_switchover": null, link::OWN_KEY: {"name": scope, "term": term}})
-        }
-        (Kind::Promote, _) => json!({"standby_cluster": null}),
     };
     let failed =
         |text: String| Failure::refused(format!("Failed to {verb} {scope} cluster: {text}"));
     let answer = remote
-        .request(&leader, Method::PATCH, "config", Some(&patch))
+        .request(&leader, Method::PATCH, "config", Some(&patch.into()))
         .await
         .map_err(failed)?;
     if answer.status != 200 {
@@ -146,12 +131,76 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             answer.status, answer.body
         )));
     }
-    if let Some(plan) = returning {
-        plan.wait(&progress, &remote, &target)
+    if let Some(site) = upstream.filter(|it| it.role == SiteRole::Primary) {
+        returning::wait(&progress, &remote, &target, &site.name)
             .await
             .map_err(Failure::refused)?;
     }
     wait_for(context, &remote, &target, kind, &leader.name).await
+}
+
+fn stored_config(cluster: &Cluster) -> Map<String, Value> {
+    let stored = cluster.config.as_ref();
+    stored.map(|it| it.value.clone()).unwrap_or_default()
+}
+
+async fn confirm(context: &mut Context, kind: Kind, scope: &str) -> Result<(), Failure> {
+    let question = format!("Are you sure you want to {} {scope} cluster?", kind.verb());
+    let refusal = format!("Aborted cluster {}", kind.noun());
+    context.confirm(&question, &refusal).await
+}
+
+/// Prints the risks of a promotion, asks the operator, and returns the change of `/config`.
+async fn confirmed_promotion(
+    context: &mut Context,
+    remote: &Remote,
+    scope: &str,
+    cluster: &Cluster,
+    leader: &Member,
+) -> Result<Map<String, Value>, Failure> {
+    let (global, config) = (global_config(cluster), stored_config(cluster));
+    let mut upstream = global.upstream_site();
+    if context.program == Program::Primacy
+        && let Some(section) = &global.standby_cluster
+    {
+        let risk = upstreams::promotion_risk(remote, leader, section).await;
+        if let Some(warning) = risk.warning {
+            context.warn(warning);
+        }
+        if upstream.is_some() {
+            warn_of_test(context, scope, &config);
+        }
+        upstream = upstream.filter(|_| risk.is_upstream_writable);
+    }
+    if leader
+        .data
+        .problems
+        .iter()
+        .any(|it| it.is(ProblemKind::SiteSuperseded))
+    {
+        context.warn(
+            "another site has been promoted: after this promotion, both sites will accept writes",
+        );
+    }
+    confirm(context, Kind::Promote, scope).await?;
+    // The operator may have stopped the other site because of the warning.
+    if let Some(section) = upstream.and(global.standby_cluster.as_ref())
+        && !upstreams::is_writable(remote, leader, section).await
+    {
+        upstream = None;
+    }
+    Ok(changes::promote(&config, upstream, Timestamp::now()))
+}
+
+fn warn_of_test(context: &mut Context, scope: &str, config: &Map<String, Value>) {
+    context.warn(format!(
+        "subscriptions and scheduled jobs will run in {scope}. In a test, first cut {scope} off from their publishers and other peers"
+    ));
+    if changes::reads_archive(config) {
+        context.warn(format!(
+            "{scope} will write a new timeline to its WAL archive. After a test, its backups need an empty repository"
+        ));
+    }
 }
 
 /// The section that the command line describes.

@@ -2,12 +2,18 @@
 //!
 //! The sites share no store, so no rule can guarantee that only one accepts writes. A site that starts asks the others first. A site that
 //! runs is never stopped, because the other one may have been promoted for a test.
+//!
+//! Only a promotion in a site's absence supersedes it. Either site can prove that it was no such promotion, and then makes both terms
+//! equal: the promoted one if it finds its upstream writable, and the other one if it sees the promotion while it accepts writes.
 
+pub mod changes;
 mod lag;
 mod records;
 mod round;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod two_sites_tests;
 
 use std::time::Duration;
 
@@ -31,7 +37,8 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum age of the reports that permit a start. The next round has ended by then.
 const REPORT_MAX_AGE: Duration = Duration::from_secs(7);
-/// The multiple of `ttl` without a primary after which a promotion is the start of the site. A failover takes one.
+/// The multiple of `ttl` without a primary after which a promotion is the start of the site. A failover takes one. This covers a
+/// site that was lost with its network, and whose agents kept running.
 const IDLE_TTLS: u32 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -40,8 +47,11 @@ pub struct LinkProgress {
     reported_at: Option<Moment>,
     /// When this site last had a primary, or was a standby cluster.
     active_at: Option<Moment>,
-    /// The other primary site with the highest term. Its later silence does not end the wait of a site that starts.
+    /// The other primary site with the highest term. It is remembered while that site is unreachable, so that a network failure
+    /// cannot make this one writable.
     rival: Option<SiteReport>,
+    /// This is a standby cluster, and `/sync` has been empty since its demotion.
+    pub(crate) was_sync_cleared: bool,
 }
 
 impl LinkProgress {
@@ -73,12 +83,20 @@ fn successor<'a>(s: &Situation<'a>) -> Option<&'a str> {
     (is_starting(s) && rival.term > s.global.links.own.term).then_some(rival.name.as_str())
 }
 
+fn superseded(scope: &str, successor: &str) -> String {
+    format!(
+        "{scope} stays read-only, because the site {successor} was promoted in its absence. If that was a test, or {successor} is lost, \
+         run `primacy promote-cluster {scope}`. If the applications now use {successor}, run `primacy demote-cluster {scope}`, which \
+         gives up the commits that {successor} lacks"
+    )
+}
+
 /// Delays the first promotion of a site until the other sites were asked, and prevents it if one has taken over.
 pub(crate) fn before_promotion(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     if let Some(name) = successor(s) {
         why.record(
             Rule::StandbyClusterSuperseded,
-            format!("{name} was promoted later than this site"),
+            format!("{name} was promoted in the absence of this site"),
         );
         why.summary(format!(
             "staying read-only, because the site {name} has been promoted"
@@ -136,6 +154,9 @@ impl Machine {
             self.memory.link.active_at = Some(now);
             self.memory.link.rival = None;
         }
+        let is_cleared = self.view.as_ref().is_some_and(|it| !it.sync.is_active());
+        self.memory.link.was_sync_cleared = self.global.standby_cluster.is_some()
+            && (self.memory.link.was_sync_cleared || is_cleared);
     }
 
     /// Returns whether `reinit` works without another member that leads.
@@ -148,11 +169,7 @@ impl Machine {
     pub fn site_problem(&self, scope: &str, now: Moment) -> Option<(ProblemKind, String)> {
         let (s, me) = (self.link_situation(now), &self.local.name);
         if let Some(name) = successor(&s).filter(|_| self.lease.is_held(now)) {
-            let text = format!(
-                "{scope} stays read-only, because the site {name} has been promoted. To follow {name}, run `primacy demote-cluster {scope}`. \
-                 If {name} is lost, or its promotion was only a test, run `primacy promote-cluster {scope}` instead"
-            );
-            return Some((ProblemKind::SiteSuperseded, text));
+            return Some((ProblemKind::SiteSuperseded, superseded(scope, name)));
         }
         let upstream = &self.global.upstream_site()?.name;
         let is_replaced = self.local.remove_on_rewind_failure || self.local.remove_on_divergence;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use primacy_config::{GlobalConfig, Map};
-use primacy_model::link::{self, Announcement, Links, Site};
+use primacy_model::link::{self, Announcement, Answer, Links, Site};
 use primacy_model::{Cluster, slot_name};
 use serde_json::json;
 
@@ -41,7 +41,7 @@ pub fn announcement(global: &GlobalConfig) -> Option<Announcement> {
 
 /// Removes what an interrupted `switchover-site` has left in the site that now follows `upstream`.
 fn complete_switch(config: &mut Map, upstream: &str) {
-    if config.shift_remove("site_switchover").is_some()
+    if config.shift_remove(link::SWITCH_KEY).is_some()
         && let Some(slots) = config.get_mut("slots").and_then(|it| it.as_object_mut())
     {
         slots.shift_remove(&link::slot(upstream));
@@ -62,15 +62,11 @@ impl Round<'_> {
         let (mut config, mut links) = (stored.clone(), self.global.links.clone());
         self.update_own(&mut links.own);
         self.discover(&mut links);
-        let is_primary_site = self.global.standby_cluster.is_none();
         let has_slot = |site: &Site| {
             self.global
                 .permanent_slots
                 .contains_key(&link::slot(&site.name))
         };
-        links
-            .others
-            .retain(|_, it| !is_primary_site || !it.has_slot || has_slot(it));
         for site in links.others.values_mut() {
             if !has_slot(site) && self.needs_slot(site) {
                 let patch = json!({link::slot(&site.name): {"type": "physical"}});
@@ -84,9 +80,7 @@ impl Round<'_> {
                 if self.adopts_hosts(site, current) {
                     config["standby_cluster"]["host"] = current.hosts.join(",").into();
                 }
-                if !is_primary_site && answer.is_writable {
-                    links.own.term = links.own.term.max(current.term.saturating_add(1));
-                }
+                links.own.term = links.own.term.max(self.lowest_term(answer));
                 if answer.is_writable
                     && self.streams()
                     && self
@@ -98,13 +92,22 @@ impl Round<'_> {
                 }
                 *site = current.clone();
             }
-            site.has_slot = is_primary_site && has_slot(site);
         }
-        if links != self.global.links {
-            config.insert(link::OWN_KEY.into(), json!(links.own));
-            config.insert(link::OTHERS_KEY.into(), json!(links.others));
-        }
+        // This also removes the field `has_slot`, with which a leader of release 0.5.0 would end the link when the slot is dropped.
+        config.insert(link::OWN_KEY.into(), json!(links.own));
+        config.insert(link::OTHERS_KEY.into(), json!(links.others));
         (config != *stored).then_some(config)
+    }
+
+    /// Returns the term that this site needs at least, given the answer of another.
+    fn lowest_term(&self, answer: &Answer) -> u64 {
+        let theirs = answer.announcement.site.term;
+        match self.global.standby_cluster {
+            Some(_) if answer.is_writable => theirs.saturating_add(1),
+            // This site accepts writes after the other's promotion, so that promotion has not replaced it.
+            None if self.is_primary() && !answer.announcement.is_standby => theirs,
+            _ => 0,
+        }
     }
 
     /// An absent member keeps its address for as long as its slot, so that a reboot changes no setting of the other site.
@@ -142,9 +145,12 @@ impl Round<'_> {
     /// Returns whether a site has returned, and will follow this one. A rewound server accepts no connections before it has streamed.
     fn needs_slot(&self, site: &Site) -> bool {
         let is_starting = |host| matches!(self.replies.get(host), Some(Reply::Starting));
-        let will_follow = match self.best_answer(&site.name).map(|it| &it.announcement) {
-            Some(it) if it.is_standby => it.upstream.as_deref() == Some(self.scope),
-            Some(it) => it.site.term < self.global.links.own.term,
+        let will_follow = match self.best_answer(&site.name) {
+            Some(it) if it.is_writable => false,
+            Some(it) if it.announcement.is_standby => {
+                it.announcement.upstream.as_deref() == Some(self.scope)
+            }
+            Some(it) => it.announcement.site.term < self.global.links.own.term,
             None => site.hosts.iter().any(is_starting),
         };
         will_follow

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use primacy_config::GlobalConfig;
 use primacy_model::link::{self, Answer, Site, SiteReport, SiteRole};
-use primacy_model::{Cluster, Problem, ProblemKind, ReplicationState, WalStatus, slot_name};
+use primacy_model::{
+    Cluster, Lsn, Problem, ProblemKind, ReplicationState, WalStatus, readable_size,
+};
 
+use super::changes::unlink;
 use super::lag::LagMeter;
 use crate::time::Moment;
 
@@ -82,6 +85,31 @@ impl Round<'_> {
         self.wal.is_some_and(WalStatus::is_primary)
     }
 
+    fn position(&self) -> Option<Lsn> {
+        let wal = self.wal?;
+        Some(if wal.is_primary() {
+            wal.flush_lsn
+        } else {
+            wal.position()
+        })
+    }
+
+    fn diverged_bytes(&self, answer: &Answer) -> Option<u64> {
+        Some(answer.fork?.behind(self.position()?))
+    }
+
+    /// Returns whether the site streams from the local server. It must use its slot, which otherwise retains WAL without limit.
+    fn feeds(&self, site: &Site) -> bool {
+        if self.global.use_slots {
+            return self.consumers.contains_key(&link::slot(&site.name));
+        }
+        let senders = self.wal.iter().flat_map(|it| &it.senders);
+        let streaming = senders.filter(|it| it.write_lsn.is_some());
+        streaming
+            .filter_map(|it| it.client_addr.as_ref())
+            .any(|it| site.hosts.contains(it))
+    }
+
     pub fn reports(&self, contacts: &mut Contacts) -> Vec<SiteReport> {
         let sites = self.global.links.others.values();
         sites.map(|it| self.report(it, contacts)).collect()
@@ -104,20 +132,10 @@ impl Round<'_> {
             (false, false) => SiteRole::ReadOnly,
         };
         let theirs = (self.asked_at, answer.position.1);
-        let own = self.wal.map(|it| {
-            (
-                self.observed_at,
-                if it.is_primary() {
-                    it.flush_lsn
-                } else {
-                    it.position()
-                },
-            )
-        });
-        let is_consumer = self.consumers.contains_key(&link::slot(&site.name));
+        let own = self.position().map(|it| (self.observed_at, it));
         let lag = own.and_then(|own| match role {
             SiteRole::Standby if self.is_primary() => {
-                meter.measure(own, theirs).filter(|_| is_consumer)
+                meter.measure(own, theirs).filter(|_| self.feeds(site))
             }
             SiteRole::Primary if !self.is_primary() => {
                 meter.measure(theirs, own).filter(|_| self.streams())
@@ -132,6 +150,7 @@ impl Round<'_> {
             lag_seconds: lag.map(|it| it.as_secs()),
             last_contact: *last_contact,
             has_forked: answer.lacks_local_timeline && self.global.standby_cluster.is_none(),
+            diverged_bytes: self.diverged_bytes(answer),
             problem: problem.map(|(kind, text)| Problem::new(kind, &site.name, text)),
         }
     }
@@ -146,14 +165,33 @@ impl Round<'_> {
         let remedy = match self.global.upstream_site() == Some(site) {
             true => format!("If {name} is lost, run `primacy promote-cluster {scope}`"),
             false => format!(
-                "If {name} is gone permanently, run `primacy edit-config {scope} -s {}.{}=null -s slots.{}=null`",
-                link::OTHERS_KEY,
-                slot_name(name),
-                link::slot(name)
+                "If {name} is gone permanently, run `{}`",
+                unlink(scope, name)
             ),
         };
         let text = format!("the site {name} does not respond ({reason}). {remedy}");
         Problem::new(ProblemKind::SiteDisconnected, name, text)
+    }
+
+    /// Describes two writable sites. Only the operator knows which one the applications use, so the text prefers neither.
+    fn split_brain(&self, name: &str, answer: &Answer) -> String {
+        let theirs = answer.fork.map(|it| it.behind(answer.position.1));
+        let mut sites = [(self.scope, self.diverged_bytes(answer)), (name, theirs)];
+        sites.sort_unstable();
+        let [(first, first_bytes), (second, second_bytes)] = sites;
+        let written = match [first_bytes, second_bytes].map(|it| it.map(readable_size)) {
+            [Some(a), Some(b)] => {
+                format!(" Since they diverged, {first} has written {a} of WAL, and {second} {b}.")
+            }
+            _ => String::new(),
+        };
+        format!(
+            "both {first} and {second} accept writes.{written} Choose the site whose commits you give up, and run \
+             `primacy demote-cluster {first}` in {first}, or `primacy demote-cluster {second}` in {second}. To keep both as separate \
+             clusters, run `{}` in {first}, and `{}` in {second}",
+            unlink(first, second),
+            unlink(second, first)
+        )
     }
 
     /// Returns what is wrong with the roles of the two sites. Both advise the same command.
@@ -164,27 +202,32 @@ impl Round<'_> {
         answer: &Answer,
     ) -> Option<(ProblemKind, String)> {
         let (name, scope) = (site.name.as_str(), self.scope);
-        let own = (self.global.links.own.term, scope);
-        let theirs = (answer.announcement.site.term, name);
         if self.is_primary() {
-            let (earlier, later) = (own.min(theirs).1, own.max(theirs).1);
-            let remedy = format!("run `primacy demote-cluster {earlier}` in {earlier}");
-            return match role {
-                SiteRole::Primary => Some((
-                    ProblemKind::BothSitesWritable,
-                    format!(
-                        "both {earlier} and {later} accept writes, and {later} was promoted last. To keep the data of {later}, and save \
-                         the other commits as files, {remedy}. If that promotion was a test, demote {later} instead"
-                    ),
-                )),
-                SiteRole::ReadOnly => Some((
-                    ProblemKind::SiteDisconnected,
-                    format!(
-                        "the site {name} is read-only, and is no standby cluster. To keep the data of {later}, {remedy}"
-                    ),
-                )),
-                SiteRole::Standby | SiteRole::Unknown => None,
+            let check = format!("For the reason, run `primacy check {name}` in {name}");
+            let follows_third = answer
+                .announcement
+                .upstream
+                .as_ref()
+                .is_some_and(|it| it != scope);
+            let text = match role {
+                SiteRole::Primary => {
+                    return Some((
+                        ProblemKind::BothSitesWritable,
+                        self.split_brain(name, answer),
+                    ));
+                }
+                SiteRole::ReadOnly => {
+                    format!("the site {name} is read-only, and is no standby cluster. {check}")
+                }
+                _ if follows_third || self.feeds(site) => return None,
+                _ if self.global.use_slots => format!(
+                    "the site {name} is a standby cluster, and does not stream from the slot {slot}. {check}. Its \
+                     standby_cluster.primary_slot_name must be {slot}",
+                    slot = link::slot(name)
+                ),
+                _ => format!("the site {name} is a standby cluster, and does not stream. {check}"),
             };
+            return Some((ProblemKind::SiteDisconnected, text));
         }
         if role == SiteRole::Primary || self.global.upstream_site() != Some(site) {
             return None;
@@ -195,7 +238,9 @@ impl Round<'_> {
             let own_end = members.filter_map(|it| it.data.xlog_location).max();
             let own_end = own_end.max(Some(self.wal?.position()));
             let their_end = self.answers_of(name).map(|it| it.position.1).max();
-            let (_, (_, best)) = (own_end, own).max((their_end, theirs));
+            let own = (own_end, self.global.links.own.term, scope);
+            let theirs = (their_end, answer.announcement.site.term, name);
+            let best = if own > theirs { scope } else { name };
             format!(
                 "{scope} and {name} follow each other, and {best} has the most WAL. Unless a switch of sites is in progress, run \
                  `primacy promote-cluster {best}` in {best}"

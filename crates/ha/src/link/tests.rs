@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_config::{GlobalConfig, TimingLimits};
+use primacy_config::{GlobalConfig, Map, TimingLimits};
 use primacy_model::link::{Announcement, Answer, OTHERS_KEY, OWN_KEY, Site, SiteReport, SiteRole};
 use primacy_model::{DynamicConfig, Lsn, Role, Timeline, Version};
 use serde_json::{Value, json};
@@ -16,6 +16,10 @@ fn shop(is_primary: bool, patch: Value) -> World {
     let config = json!({OWN_KEY: {"name": "shop", "term": 5}, OTHERS_KEY: {"west": {"name": "west", "hosts": ["a"]}}});
     let mut value = config.as_object().unwrap().clone();
     primacy_config::scalar::patch(&mut value, patch.as_object().unwrap());
+    leader_with(value, is_primary)
+}
+
+pub(super) fn leader_with(value: Map, is_primary: bool) -> World {
     let mut w = World::of("pg1");
     w.global = GlobalConfig::from_dynamic(&value, TimingLimits::EMBEDDED).0;
     w.cluster.config = Some(DynamicConfig {
@@ -52,6 +56,7 @@ fn round<'a>(w: &'a World, host: &str, role: SiteRole, term: u64) -> Round<'a> {
         is_writable: role == SiteRole::Primary,
         position: (Timeline(1), Lsn(2 * POSITION.0)),
         lacks_local_timeline: false,
+        fork: Some(Lsn(POSITION.0 - 100)),
     };
     let reply = (role != SiteRole::Unknown).then(|| (host.into(), Reply::Answer(answer)));
     Round {
@@ -137,20 +142,9 @@ fn standby_cluster_give_up_needs_a_failed_repair_and_a_successor() {
 fn each_conflict_names_one_command() {
     let primary = || shop(true, json!({}));
     for (w, role, term, expected) in [
-        (primary(), SiteRole::Standby, 6, None),
+        (primary(), SiteRole::Standby, 6, Some("primacy check west")),
         (following("a"), SiteRole::Primary, 4, None),
-        (
-            primary(),
-            SiteRole::Primary,
-            6,
-            Some("primacy demote-cluster shop"),
-        ),
-        (
-            primary(),
-            SiteRole::Primary,
-            4,
-            Some("primacy demote-cluster west"),
-        ),
+        (primary(), SiteRole::ReadOnly, 6, Some("primacy check west")),
         (
             following("a"),
             SiteRole::Standby,
@@ -173,6 +167,20 @@ fn each_conflict_names_one_command() {
 }
 
 #[test]
+fn the_report_of_a_split_brain_has_facts_and_ignores_the_terms() {
+    let w = shop(true, json!({}));
+    let [earlier, later] = [4, 6].map(|term| {
+        reports(&w, SiteRole::Primary, term)
+            .remove(0)
+            .problem
+            .unwrap()
+            .text
+    });
+    assert_eq!(earlier, later);
+    assert!(later.contains("shop has written 100 "), "{later}");
+}
+
+#[test]
 fn records_follow_the_other_site() {
     let updated = |w: World, host, role, term| json!(round(&w, host, role, term).updated_config());
     let config = updated(following("a"), "a", SiteRole::Primary, 7);
@@ -185,12 +193,20 @@ fn records_follow_the_other_site() {
     let config = updated(following("proxy"), "proxy", SiteRole::Primary, 7);
     assert_eq!(config["standby_cluster"]["host"], "proxy");
 
-    for (role, has_slot) in [(SiteRole::Unknown, false), (SiteRole::ReadOnly, true)] {
+    for (role, has_slot) in [
+        (SiteRole::Unknown, false),
+        (SiteRole::Primary, false),
+        (SiteRole::ReadOnly, true),
+    ] {
         let config = updated(shop(true, json!({})), "a", role, 4);
         assert_eq!(config["slots"]["site_west"].is_object(), has_slot);
     }
     let without_slot = shop(true, json!({OTHERS_KEY: {"west": {"has_slot": true}}}));
-    let config = updated(without_slot, "a", SiteRole::Standby, 6);
+    let config = updated(without_slot, "a", SiteRole::Unknown, 0);
+    let record = &config[OTHERS_KEY]["west"];
+    assert!(record["name"] == "west" && record["has_slot"].is_null() && config["slots"].is_null());
+    let ended = shop(true, json!({OTHERS_KEY: {"west": null}}));
+    let config = updated(ended, "a", SiteRole::Standby, 6);
     assert!(config[OTHERS_KEY] == json!({}) && config["slots"].is_null());
 }
 

@@ -70,9 +70,9 @@ kinds! {
         => "Run `primacy demote-cluster` in the site whose commits you give up. They are saved as files if `pg_wal` still has their WAL.";
     NoSiteWritable "site.none-writable" Critical: "This is a standby cluster, and the linked site that it follows accepts no writes either."
         => "If both are standby clusters, run `primacy promote-cluster` in the site that the text names. Otherwise run `primacy check` in the other site.";
-    SiteSuperseded "site.superseded" Critical: "This site has started after the promotion of a linked site, and stays read-only."
-        => "Run `primacy demote-cluster` to follow that site. If its promotion was only a test, run `primacy promote-cluster` here instead.";
-    SiteDisconnected "site.disconnected" Warning: "A linked site does not respond, or has returned and is no standby cluster yet."
+    SiteSuperseded "site.superseded" Critical: "A linked site was promoted in the absence of this one, which stays read-only."
+        => "If that promotion was a test, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.";
+    SiteDisconnected "site.disconnected" Warning: "A linked site does not respond, does not stream from this one, or has returned and is no standby cluster yet."
         => "Check that site, and PostgreSQL's port between the sites in both directions. The text names the next command.";
 
     StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use primacy_model::Timeline;
 use primacy_model::link::{self, Announcement, Answer};
+use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use crate::{Conninfo, Error, HistoryLine, Server, WalsenderClient};
@@ -33,12 +33,15 @@ impl Server {
             })?;
         let is_writable = client.show("transaction_read_only", deadline).await? == "off";
         let identity = client.identify_system(deadline).await?;
-        let mut lacks_local_timeline = false;
+        let (mut lacks_local_timeline, mut fork) = (false, None);
         // An unreadable history must not hide that the server accepts writes.
         if let Some(local) = local.filter(|_| is_writable)
             && let Ok(theirs) = client.history(identity.timeline, deadline).await
         {
             let own = self.local_history(local, deadline).await.ok().flatten();
+            fork = (own.as_ref().map(|it| it.0.as_slice()))
+                .or((local == Timeline(1)).then_some(&[]))
+                .and_then(|own| fork_of(own, &theirs));
             lacks_local_timeline =
                 !is_ancestor(local, &own.map(|it| it.0).unwrap_or_default(), &theirs);
         }
@@ -47,6 +50,7 @@ impl Server {
             is_writable,
             position: (identity.timeline, identity.lsn),
             lacks_local_timeline,
+            fork,
         })
     }
 
@@ -64,6 +68,22 @@ impl Server {
             .map(|(slot, host)| (slot.into(), host.into()))
             .collect())
     }
+}
+
+/// Returns where the histories of two primaries part. If they are equal, both were promoted at the same position.
+fn fork_of(own: &[HistoryLine], theirs: &[HistoryLine]) -> Option<Lsn> {
+    let pairs = own.iter().zip(theirs);
+    let shared = pairs
+        .take_while(|(a, b)| (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn))
+        .count();
+    let line = match (own.get(shared), theirs.get(shared)) {
+        (Some(a), Some(b)) if a.timeline == b.timeline => {
+            return Some(a.switch_lsn.min(b.switch_lsn));
+        }
+        (Some(line), None) | (None, Some(line)) => line,
+        _ => own[..shared].last()?,
+    };
+    Some(line.switch_lsn)
 }
 
 /// `own` is the history of `timeline`.

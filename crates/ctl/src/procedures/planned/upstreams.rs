@@ -42,19 +42,42 @@ pub(super) async fn test(
     }
 }
 
-/// Returns the risk of promoting this standby leader now, if it has one.
+pub(crate) struct PromotionRisk {
+    pub(crate) warning: Option<String>,
+    pub(crate) is_upstream_writable: bool,
+}
+
+/// Returns the risk of promoting this standby leader now.
 pub(crate) async fn promotion_risk(
     remote: &Remote,
     leader: &Member,
     section: &StandbyCluster,
-) -> Option<String> {
+) -> PromotionRisk {
     let addresses = addresses(section);
     let (upstreams, status) = tokio::join!(
         test(remote, leader, &addresses),
         running_status(remote, leader)
     );
     let upstreams = upstreams.ok().flatten().unwrap_or_default();
-    risk(&leader.name, &status.ok()?, &upstreams)
+    PromotionRisk {
+        warning: status
+            .ok()
+            .and_then(|it| risk(&leader.name, &it, &upstreams)),
+        is_upstream_writable: upstreams.iter().any(|it| it.accepts_writes),
+    }
+}
+
+/// Returns whether the standby leader can log in to a writable upstream now.
+pub(crate) async fn is_writable(
+    remote: &Remote,
+    leader: &Member,
+    section: &StandbyCluster,
+) -> bool {
+    let upstreams = test(remote, leader, &addresses(section))
+        .await
+        .ok()
+        .flatten();
+    upstreams.iter().flatten().any(|it| it.accepts_writes)
 }
 
 /// Pairs hosts and ports as libpq does.

@@ -5,7 +5,8 @@
 
 use primacy_client::{global_config, members};
 use primacy_config::{GlobalConfig, Map, TimingLimits};
-use primacy_model::link::{OTHERS_KEY, OWN_KEY, SLOT_PREFIX, Site, slot};
+use primacy_ha::link::changes;
+use primacy_model::link::{OTHERS_KEY, OWN_KEY, SLOT_PREFIX, SWITCH_KEY, Site, slot};
 use primacy_model::{ConnUrl, slot_name};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -112,7 +113,7 @@ pub(super) async fn invite(
             "slots",
             "permanent_slots",
             "permanent_replication_slots",
-            "site_switchover",
+            SWITCH_KEY,
         ]
         .contains(&key.as_str())
     });
@@ -132,20 +133,11 @@ pub(super) async fn invite(
         hosts: hosts.clone(),
         ..global_config(&cluster).links.own
     };
-    let mut second = Site {
-        name: site.cluster.scope.clone(),
-        hosts: vec![site.address.clone()],
-        term: first.term.saturating_add(1),
-        ..Site::default()
-    };
-    settings.insert(OWN_KEY.into(), json!(second));
-    settings.insert(OTHERS_KEY.into(), json!({slot_name(&first.name): first}));
-    second.has_slot = true;
-    let patch = json!({"slots": {&slot: {"type": "physical"}}, OWN_KEY: first, OTHERS_KEY: {slot_name(&second.name): second}});
-    member.patch_config(patch).await?;
+    let link = changes::link(&first, &site.cluster.scope, &site.address);
+    settings.extend(link.standby_records);
+    member.patch_config(link.primary_patch.into()).await?;
     Progress::of(context).step(format!(
-        "The slot {slot} keeps WAL for that site from now on. Without the site, remove it: `primacy edit-config -s slots.{slot}=null`."
-    ));
+"The slot {slot} keeps WAL for that site from now on. If you do not create the site, run `{}`.", changes::unlink(&first.name, &site.cluster.scope)));
     let members = cluster
         .members
         .iter()

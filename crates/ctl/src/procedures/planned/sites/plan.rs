@@ -7,8 +7,9 @@
 //! So while a site has the marker of its own demotion, no command has promoted the other site, or can do so with an earlier read.
 
 use itertools::Itertools;
-use primacy_config::scalar::python_str;
+use primacy_config::scalar::{patch, python_str};
 use primacy_config::{Map, SynchronousMode};
+use primacy_ha::link::changes;
 use primacy_model::{
     Lsn, Member, MemberName, NO_ARCHIVE, SlotKind, SyncState, Version, link, readable_size,
     slot_name, truthy,
@@ -22,7 +23,6 @@ use crate::procedures::planned::snapshot::Snapshot;
 /// Lag at which the target would prolong the outage noticeably: one WAL segment.
 const MAX_LAG_BYTES: u64 = 16 << 20;
 
-const MARKER: &str = "site_switchover";
 const SECTION: &str = "standby_cluster";
 
 /// The work that the configurations leave to do.
@@ -48,7 +48,7 @@ pub(super) struct Marker {
 
 impl Marker {
     fn in_config(config: &Map) -> Option<Self> {
-        Marker::deserialize(config.get(MARKER)?).ok()
+        Marker::deserialize(config.get(link::SWITCH_KEY)?).ok()
     }
 
     pub(super) fn of(site: &Snapshot) -> Option<Self> {
@@ -243,8 +243,8 @@ fn server_differences(from: &str, ours: &Map, to: &str, theirs: &Map) -> Vec<Str
     warnings
 }
 
-/// Returns the standbys that together have each commit which the demoted primary has acknowledged. No member of a standby cluster changes
-/// `/sync`, and a primary keeps its `synchronous_standby_names` until it has stopped.
+/// Returns the standbys that together have each commit which the demoted primary has acknowledged. The marker keeps the members from
+/// changing `/sync`, and a primary keeps its `synchronous_standby_names` until it has stopped.
 fn synchronous_standbys(site: &Snapshot) -> &[MemberName] {
     let sync = &site.cluster.sync;
     match former_primary(site).is_some_and(|it| sync.has_leader(&it)) {
@@ -513,7 +513,7 @@ pub(super) fn marked(
             .and_then(|it| it.primary_slot_name.as_deref())
             .map(slot_name),
     };
-    config.insert(MARKER.into(), json!(marker));
+    config.insert(link::SWITCH_KEY.into(), json!(marker));
     Ok((config, version))
 }
 
@@ -539,19 +539,15 @@ pub(super) fn demoted(
 
 pub(super) fn promoted(site: &Snapshot) -> Result<(Map, Version), String> {
     let (mut config, version) = stored(site)?;
-    config.shift_remove(SECTION);
-    config.shift_remove(MARKER);
-    if let Some(Value::Object(own)) = config.get_mut(link::OWN_KEY) {
-        let term = site.global.links.term_of_promotion(jiff::Timestamp::now());
-        own.insert("term".into(), term.into());
-    }
+    let promotion = changes::promote(&config, None, jiff::Timestamp::now());
+    patch(&mut config, &promotion);
     Ok((config, version))
 }
 
 /// Removes the marker `id`, and the slot that it names. Nothing would advance that slot, so it would retain WAL without limit.
 pub(super) fn remove_marker(config: &mut Map, id: &str) {
     if let Some(marker) = Marker::in_config(config).filter(|it| it.id == id) {
-        config.shift_remove(MARKER);
+        config.shift_remove(link::SWITCH_KEY);
         marker.slot.iter().for_each(|it| remove_slot(config, it));
     }
 }
