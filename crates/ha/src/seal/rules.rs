@@ -265,7 +265,7 @@ fn while_sealed(
 
 /// Returns why this member should write `/sync` again.
 fn reason_to_release(s: &Situation<'_>, cluster: &Cluster, seal: &Seal) -> Option<String> {
-    // A demoted site keeps its last /sync, which no leader changes.
+    // A demoted site keeps its last /sync during a switch of sites.
     if s.global.standby_cluster.is_some() {
         return Some("a standby cluster has no fast failover".into());
     }

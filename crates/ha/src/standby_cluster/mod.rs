@@ -10,6 +10,7 @@ pub(crate) mod remote;
 mod tests;
 
 use primacy_model::Cluster;
+use primacy_model::link::SWITCH_KEY;
 
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
@@ -40,6 +41,11 @@ pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> S
         return step;
     }
     let step = follow::keep_following(s, cluster, why);
+    if matches!(step, Step::Wait | Step::WaitUntil(_))
+        && let Some(step) = clear_sync(s, cluster, why)
+    {
+        return step;
+    }
     if step == Step::Wait {
         why.summary(format!(
             "no action. I am ({}), the standby leader with the lock",
@@ -55,6 +61,28 @@ pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> S
         }
     }
     step
+}
+
+/// Deletes the `/sync` of the site's last primary, which would keep all members outside it from being promoted.
+///
+/// `switchover-site` needs the key in two places. In the demoted site, it shows which members have all commits. In the other site, the
+/// command writes one for the standby leader just before the promotion.
+fn clear_sync(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    let version = cluster.sync.version.filter(|_| cluster.sync.is_active())?;
+    let is_switching = cluster
+        .config
+        .as_ref()
+        .is_some_and(|it| it.value.contains_key(SWITCH_KEY));
+    let is_for_promotion = s.memory.link.was_sync_cleared && cluster.sync.has_leader(s.me());
+    if is_switching || is_for_promotion {
+        return None;
+    }
+    why.record(
+        Rule::SyncOff,
+        "a standby cluster has no synchronous standbys",
+    );
+    why.summary("clearing /sync of the former primary");
+    Some(Step::Store(StoreStep::DeleteSync(version)))
 }
 
 /// Releases the lock of a standby leader that cannot pass on WAL. Its server accepts no writes, so it need not stop first.

@@ -318,6 +318,34 @@ fn bootstrap_copy_in_a_standby_cluster() {
     assert_eq!(source.connection, leader.into());
 }
 
+#[test]
+fn sync_off_in_a_standby_cluster_spares_only_a_switch_of_sites() {
+    for (primary, config, was_cleared, deletes) in [
+        ("pg2", json!({}), false, true),
+        ("pg1", json!({}), false, true),
+        ("pg2", json!({}), true, true),
+        ("pg1", json!({}), true, false),
+        ("pg2", json!({"site_switchover": {}}), false, false),
+    ] {
+        let mut w = leading().sync(primary, &["pg3"]);
+        w.global.synchronous_mode = primacy_config::SynchronousMode::Off;
+        w.global.use_slots = false;
+        w.memory.link.was_sync_cleared = was_cleared;
+        w.cluster.config = Some(primacy_model::DynamicConfig {
+            value: serde_json::from_value(config).unwrap(),
+            version: primacy_model::Version(1),
+        });
+        let upstream = target(&w.step()).clone();
+        w.memory.follow.configured = w.server.process.postmaster().map(|it| (upstream, it));
+        let step = w.step();
+        assert_eq!(
+            matches!(step, Step::Store(StoreStep::DeleteSync(_))),
+            deletes,
+            "{primary} {was_cleared}: {step:?}"
+        );
+    }
+}
+
 /// An agent that starts assumes a seal if `/sync` names its member.
 #[test]
 fn seal_end_in_a_demoted_site_lets_each_member_stream() {
