@@ -9,7 +9,6 @@ use primacy_model::{Cluster, Member, PendingRestart, Role, State};
 
 use crate::decision::Step;
 use crate::operation;
-use crate::operation::state::PendingOperation;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -52,8 +51,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         ));
         return Some(Step::WaitUntil(until));
     }
-    let restart = PendingOperation::Restart { timeout: None };
-    Some(operation::decide(s, cluster, &restart, why))
+    why.summary(format!("restarting to raise {parameter}"));
+    Some(operation::restart(s, cluster, None, why))
 }
 
 fn needed(pending: Option<&PendingRestart>) -> Option<&'static str> {

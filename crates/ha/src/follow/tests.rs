@@ -193,6 +193,8 @@ fn follow_parameters_restarts_one_standby_at_a_time() {
     };
     let restarts = |step: &Step| matches!(step, Step::StartJob(Job::Restart { .. }));
     assert!(restarts(&of("pg2").step()));
+    let cited = of("pg2").decide().reasons;
+    assert!(cited.iter().all(|it| it.rule != Rule::OperatorRestart));
     assert!(matches!(of("pg3").step(), Step::WaitUntil(_)));
     // pg2 has restarted, or does not in time.
     let next = of("pg3").with(|w| w.cluster.members[1].data.pending_restart = None);

@@ -31,30 +31,18 @@ pub(crate) fn decide(
 ) -> Step {
     match operation {
         PendingOperation::Restart { timeout } => {
-            if let Some(step) = leave_sync(s, cluster, why) {
-                return step;
+            let step = restart(s, cluster, *timeout, why);
+            if let Step::StartJob(Job::Restart { timeout, .. }) = &step {
+                why.record(
+                    Rule::OperatorRestart,
+                    format!(
+                        "an operator or a schedule asked for it; it may take {} s",
+                        timeout.as_secs()
+                    ),
+                );
+                why.summary("restarting on request");
             }
-            let primary =
-                s.is_primary() && cluster.is_led_by(s.me()) || is_primary_in_pause(s, cluster);
-            let timeout = timeout.unwrap_or_else(|| time_limit(s));
-            why.record(
-                Rule::OperatorRestart,
-                format!(
-                    "an operator or a schedule asked for it; it may take {} s",
-                    timeout.as_secs()
-                ),
-            );
-            why.summary("restarting on request");
-            let may_not_fit = s.has_diverged() || rewind::is_to_be_compared(s);
-            let apart = may_not_fit && !s.global.pause || rewind::is_to_be_promoted(s, cluster);
-            let upstream = || match apart {
-                true => Upstream::Nobody,
-                false => regular_upstream(s, cluster),
-            };
-            Step::StartJob(Job::Restart {
-                upstream: (!primary).then(upstream),
-                timeout,
-            })
+            step
         }
         PendingOperation::Reinitialize { from_leader, .. } => {
             let leader = cluster
@@ -82,6 +70,29 @@ pub(crate) fn decide(
             })
         }
     }
+}
+
+/// Returns the next step of a planned restart. The caller records its reason.
+pub(crate) fn restart(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    timeout: Option<Duration>,
+    why: &mut Reasons,
+) -> Step {
+    if let Some(step) = leave_sync(s, cluster, why) {
+        return step;
+    }
+    let primary = s.is_primary() && cluster.is_led_by(s.me()) || is_primary_in_pause(s, cluster);
+    let may_not_fit = s.has_diverged() || rewind::is_to_be_compared(s);
+    let apart = may_not_fit && !s.global.pause || rewind::is_to_be_promoted(s, cluster);
+    let upstream = || match apart {
+        true => Upstream::Nobody,
+        false => regular_upstream(s, cluster),
+    };
+    Step::StartJob(Job::Restart {
+        upstream: (!primary).then(upstream),
+        timeout: timeout.unwrap_or_else(|| time_limit(s)),
+    })
 }
 
 /// Returns whether the operation replaces the data directory. Damage is no obstacle, unless the directory may hold something other than a
