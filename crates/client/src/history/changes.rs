@@ -8,6 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use primacy_model::{HistoryEntry, MemberName};
 
+use super::doubts::Doubt;
 use super::evidence::LeadershipEnd;
 use super::losses::Loss;
 use super::restarts::restarts;
@@ -41,6 +42,7 @@ pub struct LeaderChange {
     pub(super) is_blocked: bool,
     /// No agent that has a journal was running when the outage began.
     pub(super) began_earlier: bool,
+    pub(super) doubt: Option<Doubt>,
     /// When an earlier change began, if no leader has accepted writes since.
     pub(super) continues: Option<Timestamp>,
     /// The periods in which the successor could not use the store.
@@ -116,15 +118,16 @@ impl LeaderChange {
             let end = LeadershipEnd {
                 before: journal.slice(*since, successor.map_or(until, |it| it.0)),
                 after: journal.slice(*lost, until),
+                later: journal.slice(*lost, Timestamp::MAX),
                 from,
                 lost: *lost,
+                until,
             };
             let mut change = end.change(successor);
-            change.loss = Loss::after(&change, journal.slice(*lost, Timestamp::MAX), until);
-            change.continues = changes
-                .last()
-                .filter(|it| it.is_unfinished())
-                .map(LeaderChange::outage_began);
+            if let Some(earlier) = changes.last().filter(|it| it.is_unfinished()) {
+                change.continues = Some(earlier.outage_began());
+                change.doubt = earlier.doubt.or(change.doubt);
+            }
             let until_then = journal.slice(Timestamp::MIN, change.ended());
             change.missing = change
                 .from
@@ -202,11 +205,31 @@ impl LeaderChange {
                 ),
             },
             (from, Some(to), Some(cause)) if from == to => {
-                format!("{from} led again after {time} without a leader, because {cause}.")
+                format!("{from} led again after {time}, because {cause}.")
             }
             (from, Some(to), Some(cause)) => {
                 format!("{to} took over from {from} in {time}, because {cause}.")
             }
+        }
+    }
+
+    /// Returns whether the successor may lack commits, as far as the takeover itself shows.
+    pub(super) fn is_unconfirmed(&self) -> bool {
+        self.commits == Commits::Unconfirmed
+            && self.outage == Outage::Takeover
+            && self.from != self.to
+    }
+
+    /// Returns a sentence if the application may miss commits.
+    pub fn loss_sentence(&self) -> Option<String> {
+        match &self.loss {
+            _ if self.commits == Commits::All || self.from == self.to => None,
+            Loss::Counted(member, lost) => lost
+                .may_be_missed()
+                .then(|| format!("{}.", lost.describe(member))),
+            _ => self
+                .is_unconfirmed()
+                .then(|| "The last acknowledged commits can be missing.".into()),
         }
     }
 

@@ -6,6 +6,8 @@ use primacy_ha::Rule;
 use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, Lsn, MemberName};
 
 use super::changes::{Commits, LeaderChange, Outage};
+use super::doubts::{Doubt, Signs};
+use super::losses::Loss;
 
 /// Maximum time between a sign of a failure and the loss of the leader lock. It is twice the default `primary_start_timeout`.
 const CAUSE_MAX_AGE: SignedDuration = SignedDuration::from_mins(10);
@@ -42,8 +44,12 @@ pub(super) struct LeadershipEnd<'a> {
     pub(super) before: &'a [JournalRecord],
     /// From its end until that of the next leadership.
     pub(super) after: &'a [JournalRecord],
+    /// From its end on.
+    pub(super) later: &'a [JournalRecord],
     pub(super) from: &'a MemberName,
     pub(super) lost: Timestamp,
+    /// The end of the next leadership.
+    pub(super) until: Timestamp,
 }
 
 /// What the entries show about the reason for the end.
@@ -55,6 +61,8 @@ struct Cause<'a> {
     /// The `ttl` of the lease, if it expired.
     expired: Option<SignedDuration>,
     is_requested: bool,
+    /// The leader was lost before it could hand the lock over.
+    is_interrupted: bool,
     /// A standby took the lock from a silent leader.
     is_deposed: bool,
 }
@@ -62,6 +70,7 @@ struct Cause<'a> {
 impl Cause<'_> {
     fn is_planned(&self) -> bool {
         !self.is_deposed
+            && !self.is_interrupted
             && (self.is_requested || self.stop.is_some_and(|it| cites(it, Rule::AgentShutdown)))
     }
 
@@ -69,6 +78,7 @@ impl Cause<'_> {
         match self.stop {
             _ if is_restore => "an operator restored a backup".to_owned(),
             _ if self.is_deposed => format!("{from} was silent"),
+            _ if self.is_interrupted => format!("{from} failed during a switchover"),
             _ if self.is_requested => "an operator requested it".to_owned(),
             Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
                 Some((_, cause)) => format!("{from} {cause}"),
@@ -105,9 +115,6 @@ impl LeadershipEnd<'_> {
             .last(to, is!(Event::RefusingWal), self.lost)
             .filter(|_| cause.is_deposed)
             .map_or(self.lost, |it| it.at);
-        let first_sign = self
-            .first_sign(&cause, witness, horizon, &without_store)
-            .map_or(noticed, |it| it.min(noticed));
 
         // A standby cluster may be promoted days later.
         let promoted_member =
@@ -129,15 +136,15 @@ impl LeadershipEnd<'_> {
             .first(promoted_member, is!(Event::Writable))
             .map(|it| it.at)
             .filter(|_| promoted.is_none() || promoting.is_some());
-        LeaderChange {
+        let commits = self.commits(to, cause.is_planned(), position);
+        let first_sign = self
+            .first_sign(&cause, commits, witness, horizon, &without_store)
+            .map_or(noticed, |it| it.min(noticed));
+        let mut change = LeaderChange {
             from: Some(from.clone()),
             to: to.cloned(),
             cause: Some(cause.text(from, outage == Outage::Restore)),
             is_planned: cause.is_planned(),
-            // Writes have worked until the last commit, whatever happened before it.
-            began: last_commit
-                .filter(|at| (first_sign..=noticed).contains(at))
-                .unwrap_or(first_sign),
             noticed,
             acquired: successor.map(|it| it.0),
             promoted,
@@ -160,8 +167,34 @@ impl LeadershipEnd<'_> {
                 .map(|it| it.at)
                 .filter(|_| to != Some(from)),
             without_store,
-            commits: self.commits(to, cause.is_planned(), position),
+            commits,
             ..LeaderChange::default()
+        };
+        change.loss = Loss::after(&change, self.later, self.until);
+        let closed = self.last(
+            Some(from),
+            is!(Event::Unwritable { .. } | Event::Writable),
+            self.lost,
+        );
+        let signs = Signs {
+            first_sign,
+            closed: closed
+                .filter(|it| !is!(Event::Writable)(it))
+                .map(|it| it.at),
+            promoting: promoting.map(|it| it.at),
+            replayed: last_commit,
+        };
+        let (began, doubt) = signs.start(&change);
+        let found_running = self.first(to, |it| {
+            is!(Event::ServerStarted)(it) && Some(it.at) == writable
+        });
+        LeaderChange {
+            began,
+            doubt: found_running
+                .map(|_| Doubt::End)
+                .or(doubt)
+                .filter(|_| outage == Outage::Takeover),
+            ..change
         }
     }
 
@@ -187,14 +220,22 @@ impl LeadershipEnd<'_> {
         let started = self
             .last(Some(from), is!(Event::ServerStarted), self.lost)
             .map(|it| it.at);
-        let postponed = own(is!(Event::StopPostponed)).map(|it| it.at);
+        // A stop is no cause either if the member has been the primary since, as after a failed switchover.
+        let as_primary = self.last(
+            Some(from),
+            is!(Event::Writable | Event::CommitsWait),
+            self.lost,
+        );
+        let resumed = started.filter(|at| as_primary.is_some_and(|it| it.at >= *at));
+        let undone = own(is!(Event::StopPostponed)).map(|it| it.at).max(resumed);
+        let releasing = own(is!(Event::Releasing { .. })).filter(|it| Some(it.at) > resumed);
         let is_stop =
             |it: &JournalRecord| is!(Event::Stopping { .. })(it) || cites(it, Rule::LeaseExpired);
         let stop = self
             .of(Some(from))
-            .find(|it| Some(it.at) > started.max(postponed) && is_stop(it))
-            .or(own(is_stop).filter(|it| Some(it.at) > postponed))
-            .or(own(is!(Event::Releasing { .. })));
+            .find(|it| Some(it.at) > started.max(undone) && is_stop(it))
+            .or(own(is_stop).filter(|it| Some(it.at) > undone))
+            .or(releasing);
         let expired = self.before.iter().rev().find_map(|it| match it.event {
             Some(Event::LeaseExpired { ttl }) => Some(ttl),
             _ => None,
@@ -206,6 +247,11 @@ impl LeadershipEnd<'_> {
                 ..
             }),
         );
+        let is_dropped = self
+            .of(None)
+            .any(|it| it.at >= self.lost && cites(it, Rule::SwitchoverStaleSchedule));
+        let is_interrupted =
+            is_requested && (is_dropped || expired.is_some() && releasing.is_none());
         let is_deposed = self
             .before
             .iter()
@@ -215,6 +261,7 @@ impl LeadershipEnd<'_> {
             requested,
             expired,
             is_requested,
+            is_interrupted,
             is_deposed,
         }
     }
@@ -223,6 +270,7 @@ impl LeadershipEnd<'_> {
     fn first_sign(
         &self,
         cause: &Cause<'_>,
+        commits: Commits,
         witness: Option<&MemberName>,
         horizon: Timestamp,
         without_store: &[(Timestamp, Timestamp)],
@@ -234,7 +282,11 @@ impl LeadershipEnd<'_> {
             expired,
             is_requested,
             is_deposed,
+            ..
         } = *cause;
+        // A primary that waits for no standby commits until its stop, whatever the others see of it.
+        let commits_until_stop = stop.is_some_and(|it| it.at <= self.lost)
+            && (cause.is_planned() || commits == Commits::Unconfirmed);
         // The successor may have confirmed another member's suspicion before its own timeout.
         let refusing = self
             .of(None)
@@ -246,16 +298,17 @@ impl LeadershipEnd<'_> {
                     .filter_map(|it| self.silent_since(Some(&it.member), horizon))
                     .max()
             })
-            .filter(|_| !is_requested);
+            .filter(|_| !is_requested && !commits_until_stop);
         let last_renewal =
             expired.map(|ttl| before_outages(earlier(self.lost, ttl), without_store, ttl / 2));
-        // Each pair has a failure, and the event that ends it.
+        // The leader's own stream has ended with its promotion.
+        let is_stream_relevant = !commits_until_stop && witness != Some(from);
         let lasting = [
-            (Some(from), Event::ServerExited, Event::ServerStarted),
-            (Some(from), Event::CommitsWait, Event::Writable),
-            (witness, Event::StreamEnded, Event::StreamBegan),
+            self.lasting(Some(from), &Event::ServerExited, &Event::ServerStarted),
+            self.lasting(Some(from), &Event::CommitsWait, &Event::Writable),
+            self.lasting(witness, &Event::StreamEnded, &Event::StreamBegan)
+                .filter(|_| is_stream_relevant),
         ];
-        let lasting = lasting.map(|(member, failure, end)| self.lasting(member, &failure, &end));
         let stopped = stop.map(|it| match it.event {
             Some(Event::Stopping {
                 hung: Some(hung), ..

@@ -21,6 +21,13 @@ pub(super) enum Loss {
 }
 
 impl Loss {
+    pub(super) fn counted_by(&self, member: Option<&MemberName>) -> Option<&LostCommits> {
+        match self {
+            Loss::Counted(name, lost) if Some(name) == member => Some(lost),
+            _ => None,
+        }
+    }
+
     /// `later` has the entries from the end of the leadership on, and `until` is the end of the next one.
     pub(super) fn after(change: &LeaderChange, later: &[JournalRecord], until: Timestamp) -> Self {
         let is_former = |it: &&JournalRecord| Some(&it.member) == change.from.as_ref();

@@ -2,6 +2,7 @@
 
 mod changes;
 mod clocks;
+mod doubts;
 mod evidence;
 mod losses;
 mod merged;

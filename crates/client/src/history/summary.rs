@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use primacy_model::{Cluster, ReplicationState, Severity};
 
 use super::changes::{Commits, LeaderChange, Outage};
+use super::doubts::Doubt;
 use super::losses::Loss;
 use crate::global_config;
 use crate::history::{span, time};
@@ -118,6 +119,11 @@ fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
             ". An estimate: the journal of {} is missing",
             change.missing.iter().join(" and of ")
         );
+    } else if let Some(doubt) = change.doubt.filter(|_| !change.began_earlier) {
+        text += match doubt {
+            Doubt::Start => ". An estimate: no commit confirms when writes stopped",
+            Doubt::End => ". An estimate: PostgreSQL accepted writes before its agent saw it",
+        };
     }
     text
 }
@@ -178,10 +184,8 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
         .into_iter()
         .find(|it| it.severity != Severity::Acknowledged);
     let is_journal_missing = change.missing.iter().any(|it| *it == *from);
-    let may_have_lost = change.commits == Commits::Unconfirmed
-        && change.outage == Outage::Takeover
-        && change.from != change.to;
-    let is_counted = matches!(&change.loss, Loss::Counted(member, _) if **member == *from);
+    let may_have_lost = change.is_unconfirmed();
+    let is_counted = change.loss.counted_by(change.from.as_ref()).is_some();
     let is_on_disk = may_have_lost && !follows && !is_counted;
     let on_disk = "Its disk has any missing commits. Its agent saves them before the repair, but Patroni and releases before 0.4.0 erase them";
     match problem {

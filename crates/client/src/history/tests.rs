@@ -252,3 +252,128 @@ fn a_lost_key_is_no_outage() {
         "3.0 s without a leader lock; PostgreSQL stayed the primary"
     );
 }
+
+/// Reads lines of `milliseconds|member|leader|event|fields|rule`, and returns the changes and the answers for the last one.
+fn explain(lines: &[&str]) -> (Vec<LeaderChange>, [String; 5]) {
+    let record = |line: &&str| {
+        let mut fields = line.split('|');
+        let mut next = || fields.next().unwrap_or_default();
+        let (at, member, leader) = (next().parse().unwrap(), next(), next());
+        let event = format!(r#"{{"type":"{}",{}}}"#, next(), next()).replace(",}", "}");
+        let mut record = with_event(at, member, leader, serde_json::from_str(&event).unwrap());
+        let (rule, text) = (next().into(), String::new());
+        record.kind = JournalKind::Step;
+        record.reasons.push(JournalReason { rule, text });
+        record
+    };
+    let lines = ["0|a|a|writable", "0|b|a|stream-began"].iter().chain(lines);
+    let changes = LeaderChange::of_journal(&MergedJournal::new(lines.map(record).collect()));
+    let answers = summary(changes.last().unwrap(), None, &TimeZone::UTC).map(|it| it.1);
+    (changes, answers)
+}
+
+/// Adds an asynchronous takeover that ends at 30 s. The successor has replayed the commits until this second.
+fn explain_takeover(lines: &[&str], replayed: i64) -> (Vec<LeaderChange>, [String; 5]) {
+    let (position, at) = (
+        serde_json::json!(primacy_model::Lsn(7)),
+        Timestamp::from_second(replayed).unwrap(),
+    );
+    let promoting = format!(r#"29500|b|b|promoting|"position":{position},"last_commit":"{at}""#);
+    let takeover = [
+        r#"29000|b||acquiring|"is_confirmed":false"#,
+        &promoting,
+        "30000|b|b|promoted",
+        "30000|b|b|writable",
+    ];
+    explain(&[lines, &takeover].concat())
+}
+
+const SWITCHOVER: &str = r#"20000|a|a|stopping|"is_switchover":true"#;
+const CLOSED: &str = r#"20100|a|a|unwritable|"is_planned":true"#;
+const CUT: &str = "5000|b|a|stream-ended";
+
+#[test]
+fn an_outage_is_confirmed_by_the_last_commit_or_is_an_estimate() {
+    let demotion = r#"20000|a|a|stopping|"is_switchover":false"#;
+    let lost = r#"40000|a|b|lost-commits|"leader":"b","count":9,"period":["1970-01-01T00:00:05Z","1970-01-01T00:00:18Z"]"#;
+    let found = "30000|b|b|server-started";
+    for (lines, replayed, length, is_estimate) in [
+        (&[SWITCHOVER, CLOSED][..], 20, "10.0 s", false),
+        (&[SWITCHOVER, CLOSED], -3600, "10.0 s", false),
+        (&[SWITCHOVER, CLOSED, found], 20, "10.0 s", true),
+        (&[CUT, SWITCHOVER, CLOSED], 5, "10.0 s", true),
+        (&[CUT, demotion, CLOSED], 5, "10.0 s", true),
+        (&[CUT], 5, "25.0 s", true),
+        (&[CUT, lost], 5, "12.0 s", false),
+    ] {
+        let (_, [_, _, answer, ..]) = explain_takeover(lines, replayed);
+        assert!(answer.starts_with(length), "{lines:?}: {answer}");
+        assert_eq!(
+            answer.contains("An estimate"),
+            is_estimate,
+            "{lines:?}: {answer}"
+        );
+    }
+}
+
+#[test]
+fn the_promotion_of_a_leader_does_not_begin_its_next_outage() {
+    let (changes, _) = explain(&[
+        "100|a|a|stream-ended",
+        "20000|a|a|server-exited",
+        "21000|a||other",
+        "30000|a|a|writable",
+    ]);
+    assert_eq!(changes[0].began.as_second(), 20);
+}
+
+#[test]
+fn a_leader_that_is_lost_in_a_switchover_has_failed_over() {
+    let dropped = format!(
+        "28000|b||other||{}",
+        primacy_ha::Rule::SwitchoverStaleSchedule.id()
+    );
+    let expired = r#"28000|b||lease-expired|"ttl":"PT8S""#;
+    for lines in [
+        [SWITCHOVER, expired],
+        [SWITCHOVER, &dropped],
+        ["20000|b|a|requested", &dropped],
+    ] {
+        let (changes, [when, why, ..]) = explain_takeover(&lines, 5);
+        assert!(when.ends_with("failover from a to b"), "{when}");
+        assert_eq!(why, "a failed during a switchover");
+        assert!(changes[0].loss_sentence().is_some());
+    }
+}
+
+#[test]
+fn a_failed_switchover_does_not_explain_a_later_failover() {
+    let failed = format!(
+        "21000|a|a|other||{}",
+        primacy_ha::Rule::SwitchoverInvalid.id()
+    );
+    let lines = [
+        SWITCHOVER,
+        CLOSED,
+        &failed,
+        "22000|a|a|server-started",
+        "23000|a|a|writable",
+        "27000|b|a|stream-ended",
+    ];
+    let (changes, _) = explain_takeover(&lines, 27);
+    let expected = [
+        "a accepted no writes for 2.9 s and kept the lock, because a switchover failed.",
+        "b took over from a in 3.0 s, because a stopped or could not be reached.",
+    ];
+    assert_eq!(
+        Vec::from_iter(changes.iter().map(LeaderChange::sentence)),
+        expected
+    );
+}
+
+#[test]
+fn two_starts_that_cross_are_one_outage() {
+    let crossed = r#"21100|a|a|unwritable|"is_planned":false"#;
+    let (changes, _) = explain(&[CLOSED, "21000|a|a|writable", crossed, "21100|a|a|writable"]);
+    assert_eq!(changes.len(), 1);
+}

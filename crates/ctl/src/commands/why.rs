@@ -72,9 +72,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         .filter(|_| changes.last() == newest.as_ref() && earlier.is_none());
     let operation = (cluster.as_ref().filter(|_| until.is_none()))
         .and_then(|it| LongOperation::of(it, Timestamp::now()));
-    let changes = introduce(incident.as_ref(), operation, earlier)
-        + &describe(&changes, present, &zone)
-        + &String::from_iter(clocks.iter().map(|it| format!("{it}\n\n")));
+    let answer = introduce(incident.as_ref(), operation, earlier)
+        + &describe(changes.last(), present, &zone);
+    let changes =
+        list(&changes, &zone) + &String::from_iter(clocks.iter().map(|it| format!("{it}\n\n")));
     let whole = merged.clone().between(since, until, usize::MAX);
     let mut chosen = merged.without_idle_passes();
     if !names.is_empty() {
@@ -101,7 +102,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         return context.console.write(&entries);
     }
     let omission = omission.map(|text| format!("\n{text}\n"));
-    let text = [changes, entries, omission.unwrap_or_default()].concat();
+    let details = [changes, entries, omission.unwrap_or_default()].concat();
+    // A terminal shows only the end of a long output.
+    let text = match context.console.is_terminal() && !answer.is_empty() {
+        true => format!("{details}\n{}\n", answer.trim_end()),
+        false => answer + &details,
+    };
     context.console.write(&text)
 }
 
@@ -118,21 +124,31 @@ fn introduce(
     first.into_iter().chain(operation).chain(age).collect()
 }
 
-/// Returns five lines for the last change of leader, and one for each change.
-fn describe(changes: &[LeaderChange], present: Option<&Cluster>, zone: &TimeZone) -> String {
-    let Some(last) = changes.last() else {
+/// Returns five lines for the last change of leader.
+fn describe(last: Option<&LeaderChange>, present: Option<&Cluster>, zone: &TimeZone) -> String {
+    let Some(last) = last else {
         return String::new();
     };
     let answers = summary(last, present, zone)
         .map(|(question, answer)| format!("{:10}{answer}\n", format!("{question}:")));
-    let lines = changes
-        .iter()
-        .map(|it| format!("  {}  {}\n", time(it.began, zone, true), it.sentence()));
-    format!(
-        "{}\nChanges of leader\n{}\n",
-        answers.concat(),
-        String::from_iter(lines)
-    )
+    answers.concat() + "\n"
+}
+
+/// Returns a line for each change of leader, and one for each loss.
+fn list(changes: &[LeaderChange], zone: &TimeZone) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+    let lines = changes.iter().map(|it| {
+        let loss = it.loss_sentence().map(|text| format!("    {text}\n"));
+        format!(
+            "  {}  {}\n{}",
+            time(it.began, zone, true),
+            it.sentence(),
+            loss.unwrap_or_default()
+        )
+    });
+    format!("Changes of leader\n{}\n", String::from_iter(lines))
 }
 
 /// Requests all journals in parallel, and warns about members that do not respond. Without the store, it asks the local agent.
