@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use primacy_postgres::{services, volumes};
+use primacy_postgres::{read_lossy, services, volumes};
 use serde_json::Value;
 
+use super::added_roots::{self, Change};
 use super::invitation::{Blueprint, Content, Invitation, Role};
 use super::layout::Layout;
 use super::record::{Record, Stage};
@@ -29,8 +30,39 @@ impl Layout {
         host::lock(&self.etc)
     }
 
-    pub(super) fn write_keys(&self, invitation: &Invitation) -> Result<(), Failure> {
-        (self.key_files(invitation).iter()).try_for_each(|it| self.write_key_file(it))
+    /// Writes the certificates, and ends the trust in former ones. Returns the files that keep CAs of the operator.
+    pub(super) fn write_keys(&self, record: &Record) -> Result<Vec<PathBuf>, Failure> {
+        let mut extended = Vec::new();
+        for file in self.key_files(&record.invitation) {
+            let path = file.path.clone();
+            // In any other file, the operator has added that root.
+            let had_root = path.ends_with("servers.pem") || path.ends_with("all.pem");
+            let root = if had_root {
+                &record.former_server_root
+            } else {
+                ""
+            };
+            if self.update_key_file(file, Change::Revocation(root))? {
+                extended.push(path);
+            }
+        }
+        Ok(extended)
+    }
+
+    pub(super) fn renew_keys(&self, invitation: &Invitation) -> Result<(), Failure> {
+        let mut files = self.key_files(invitation).into_iter();
+        files.try_for_each(|it| self.update_key_file(it, Change::Renewal).map(drop))
+    }
+
+    /// Returns whether the file keeps CAs of the operator.
+    fn update_key_file(&self, mut file: KeyFile, change: Change<'_>) -> Result<bool, Failure> {
+        let mut kept = Vec::new();
+        if !file.is_private && file.path.exists() {
+            let present = read_lossy(&file.path).map_err(Failure::file("read", &file.path))?;
+            kept = added_roots::kept(&present, &file.text, change);
+        }
+        file.text += &kept.concat();
+        self.write_key_file(&file).map(|()| !kept.is_empty())
     }
 
     /// Writes the certificates that are missing or empty, and returns whether there were any. The operator may have changed the others.
@@ -72,7 +104,11 @@ impl Layout {
                 [&server.members, members, &inherited.server_root].concat(),
             ));
             private.push(("server.pem", &server.certificate));
-            all = [&server.members, &server.routers, members, routers].concat();
+            // Java's keytool imports only the first root of a file.
+            all = match self.role {
+                Role::Router => [&server.routers, &server.members, members, routers].concat(),
+                _ => [&server.members, &server.routers, members, routers].concat(),
+            };
         }
         if let Some(replication) = keys.replication() {
             public.push((
@@ -114,6 +150,20 @@ impl Layout {
 
     fn stanza_file(&self, invitation: &Invitation) -> PathBuf {
         (self.pgbackrest()).join(format!("conf.d/{}.conf", invitation.cluster.scope))
+    }
+
+    /// Returns whether the offered `pgbackrest.conf` would replace one that did not come from the known invitation.
+    pub(super) fn has_own_backup_config(
+        &self,
+        known: &Invitation,
+        offered: &Invitation,
+    ) -> Result<bool, Failure> {
+        let Some(offered) = &offered.backup_config else {
+            return Ok(false);
+        };
+        let mut copies = known.backup_config.iter().chain([offered]);
+        let present = Content::read(&self.backup_config())?;
+        Ok(present.is_some_and(|present| copies.all(|it| it.bytes() != present.bytes())))
     }
 
     /// Returns the copy of a `pgbackrest.conf` that the invitation's has replaced.
@@ -197,7 +247,7 @@ impl Layout {
         }
         record.save(self, Stage::New)?;
         let invitation = &record.invitation;
-        self.write_keys(invitation)?;
+        self.write_keys(record)?;
         self.provide_directories(&invitation.cluster)?;
         self.write_backup_files(invitation).map(drop)
     }

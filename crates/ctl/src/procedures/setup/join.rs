@@ -31,7 +31,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let file = context.options.text("FILE").unwrap_or("-").to_owned();
-    let invitation = match Message::parse(&envelope::input(context, &file).await?)? {
+    let mut invitation = match Message::parse(&envelope::input(context, &file).await?)? {
         Some(Message::Host(invitation)) => *invitation,
         Some(Message::SecondSite { second_site }) => {
             return second_site::join(context, *second_site).await;
@@ -51,6 +51,17 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let known = Record::read(&layout)?;
     let before = known.as_ref().map(|it| layout.installed(it));
     let is_renewal = context.options.is_set("renew");
+    // The record has only a pgbackrest.conf that `join` has installed. No other one is replaced.
+    let mut keeps_backup_config = false;
+    if let Some(known) = known.as_ref().filter(|it| it.stage > Stage::New) {
+        if is_renewal {
+            invitation
+                .backup_config
+                .clone_from(&known.invitation.backup_config);
+        } else if layout.has_own_backup_config(&known.invitation, &invitation)? {
+            (invitation.backup_config, keeps_backup_config) = (None, true);
+        }
+    }
     let mut record = match known {
         Some(known) => refresh::refreshed(context, &layout, known, invitation).await?,
         None if is_renewal => refuse!(
@@ -79,6 +90,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         layout.write_config(&mut record, None)?;
     }
     layout.edit_config(|it| config_text::with_contacts(it, &record.invitation))?;
+    if keeps_backup_config {
+        progress.step(format!(
+            "Your {} stays, although that of the inviting member differs. To get that one, move yours away, and run the command again.",
+            layout.backup_config().display()
+        ));
+    }
     // The inviting member may have outdated credentials of the repository.
     if !is_renewal && let Some(copy) = layout.write_backup_files(&record.invitation)? {
         progress.step(format!(

@@ -3,6 +3,7 @@
 //! Every host is set up from an [`invitation`]; `init` and `rekey` write one for their own host. The host keeps it in its [`record`],
 //! with the stage that it has reached, so an interrupted command continues with the same keys. The agents read only ordinary files.
 
+mod added_roots;
 mod adoption;
 mod config_text;
 mod envelope;

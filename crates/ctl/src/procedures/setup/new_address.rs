@@ -54,7 +54,7 @@ pub(super) async fn install(
             .pg_ctl(&["stop", "--mode=fast"])
             .await?;
     }
-    layout.write_keys(&record.invitation)?;
+    layout.write_keys(&record)?;
     layout.update_config(&known, &record, &Progress::of(context))?;
     if layout.root.is_none() {
         // The service may have failed again and again without its address.

@@ -42,6 +42,9 @@ pub(super) struct Record {
     /// The last `rekey` on this host has replaced the root that applications trust.
     #[serde(default)]
     pub(super) has_new_root: bool,
+    /// The root of an adopted server's certificate before the present command. `rekey --compromised` must not take it for an operator's.
+    #[serde(default)]
+    pub(super) former_server_root: String,
     pub(super) invitation: Invitation,
 }
 
@@ -77,6 +80,7 @@ impl Record {
             adopted: None,
             former_addresses: Vec::new(),
             has_new_root: false,
+            former_server_root: String::new(),
             invitation: Invitation {
                 extended_keys: None,
                 ..invitation
@@ -91,10 +95,17 @@ impl Record {
         }
         match serde_json::from_slice(&std::fs::read(&path).map_err(Failure::file("read", &path))?) {
             Ok(
-                record @ Record {
+                mut record @ Record {
                     format: 1..=FORMAT, ..
                 },
-            ) => Ok(Some(record)),
+            ) => {
+                if let Some(inherited) = &record.invitation.cluster.adoption
+                    && (record.stage == Stage::Finished || !inherited.server_root.is_empty())
+                {
+                    record.former_server_root.clone_from(&inherited.server_root);
+                }
+                Ok(Some(record))
+            }
             _ => refuse!(
                 "{} is damaged, or from a later release. Upgrade Primacy, or replace this host",
                 path.display()

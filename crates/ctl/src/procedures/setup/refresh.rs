@@ -86,7 +86,7 @@ pub(super) async fn refreshed(
     let needs_reload = match choice {
         _ if former.stage == Stage::New => false,
         Choice::Reissue => {
-            layout.write_keys(&record.invitation)?;
+            layout.renew_keys(&record.invitation)?;
             true
         }
         Choice::Keep if stage != Stage::Rekeying => {

@@ -276,7 +276,12 @@ pub(super) async fn install(
     if layout.root.is_none() && layout.role != Role::Router {
         layout.systemctl(&["stop"]).await?;
     }
-    layout.write_keys(&record.invitation)?;
+    for path in layout.write_keys(record)? {
+        Progress::of(context).step(format!(
+            "The CAs that were added to {} stay trusted.",
+            path.display()
+        ));
+    }
     layout.adapt_config_to_keys(record, &Progress::of(context))?;
     layout.load(context)?;
     if layout.role == Role::Member {

@@ -48,7 +48,7 @@ pub(super) fn with_keys(layout: &Layout, record: &Record) -> Result<(Layout, Tem
         tls: scratch.path().into(),
         ..layout.clone()
     };
-    trial.write_keys(&record.invitation)?;
+    trial.write_keys(record)?;
     Ok((trial, scratch))
 }
 
