@@ -31,13 +31,21 @@ pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
     .await;
 }
 
+/// Adds the certificate to the reasons of the routes. Only those delay a handover, because the former process has expired too.
+fn why_unready(router: &Router) -> Option<String> {
+    let end = router.certificate.lock().as_ref().map(|it| it.end);
+    end.filter(|it| std::time::SystemTime::from(*it) < std::time::SystemTime::now())
+        .map(|it| format!("its certificate expired on {}", it.strftime("%F %H:%M UTC")))
+        .or_else(|| router.routes.why_unready())
+}
+
 fn respond(router: &Router, path: &str, query: Option<&str>) -> Response<Full<Bytes>> {
     let (status, body) = match path {
         "/health" if router.routes.is_stopping() => {
             (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned())
         }
         "/health" => (StatusCode::OK, "running\n".to_owned()),
-        "/readiness" => match router.routes.why_unready() {
+        "/readiness" => match why_unready(router) {
             Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
             None if query == Some("verbose") => {
                 let lines = router
@@ -173,7 +181,7 @@ fn metrics(router: &Router) -> String {
         );
     }
     page.metric("ready", "1 if /readiness succeeds.")
-        .sample(&[], u8::from(router.routes.why_unready().is_none()));
+        .sample(&[], u8::from(why_unready(router).is_none()));
     page.metric("servers", "Servers that new sessions can use.");
     for (port, label) in PORTS {
         page.sample(&[("port", label)], router.routes.target_count(port));

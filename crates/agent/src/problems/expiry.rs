@@ -154,7 +154,7 @@ pub(super) fn of_routers(scope: &str, routers: &[RouterStatus], now: Timestamp) 
             "the certificate of the router at {} {verb}. {remedy}",
             router.address
         );
-        Some(Problem::new(kind, scope, text))
+        Some(Problem::new(kind, scope, text).about(&router.address))
     };
     routers.iter().filter_map(finding).collect()
 }

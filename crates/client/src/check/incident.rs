@@ -310,17 +310,27 @@ fn of_primary(
         .flatten()
         .filter_map(|it| problem(it, ProblemKind::RouterNoWrites))
         .collect_vec();
+    // Of the expired credentials, only a router's certificate has a subject.
+    let problems = Problem::list_from_json(&document["problems"]);
+    let expired = problems.iter().filter(|it| it.is(ProblemKind::Expired));
+    let expired = expired.flat_map(|it| &it.subjects).collect_vec();
+    let expiry = |writes, router: &String| {
+        let happening = format!("the certificate of router {router} has expired");
+        Incident::new(writes, happening, "Renew it.")
+    };
     if let Some(first) = reports.first() {
         let routers = reports
             .iter()
             .flat_map(|it| &it.subjects)
             .unique()
             .join(" and ");
-        return Err(Incident::new(
-            Writes::StoppedFor(routers),
-            first.text.as_str(),
-            REPAIR_ROUTER,
-        ));
+        let writes = Writes::StoppedFor(routers);
+        return Err(
+            match first.subjects.iter().find(|it| expired.contains(it)) {
+                Some(router) => expiry(writes, router),
+                None => Incident::new(writes, first.text.as_str(), REPAIR_ROUTER),
+            },
+        );
     }
     if has_silent_standbys(document, documents) {
         let happening = format!("no synchronous standby of {name} responds");
@@ -329,6 +339,9 @@ fn of_primary(
     if problem(document, ProblemKind::CannotWrite).is_some() {
         let happening = format!("{name} cannot write to one of its directories");
         return Err(Incident::new(Writes::Endangered, happening, repair));
+    }
+    if let Some(router) = expired.first() {
+        return Err(expiry(Writes::Endangered, router));
     }
     if problem(document, ProblemKind::RouterCannotUse).is_some() {
         let happening = format!("a router cannot log in on {name}");

@@ -47,7 +47,7 @@ pub fn router_line(router: &RouterStatus) -> String {
 pub(crate) fn router_advice(RouterStatus { setup, .. }: &RouterStatus) -> String {
     let mut lines = String::new();
     if setup.names_no_member {
-        lines += "  No address in its router.members leads to this cluster: list the present members there.\n";
+        lines += "  No address in its router.members leads to this cluster: list the present members there, and send it SIGUSR2.\n";
     }
     if let Some(role) = setup.role_without_statistics.as_deref().map(escape::line) {
         lines += &format!(
