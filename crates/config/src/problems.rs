@@ -31,6 +31,9 @@ pub fn of_edit(
         let mut warnings = GlobalConfig::check(dynamic, limits)?;
         let problems = of_effects(scope, dynamic);
         warnings.extend(problems.iter().map(|it| Warning(it.to_string())));
+        warnings.extend(silence_beyond_lease(
+            &GlobalConfig::from_dynamic(dynamic, limits).0,
+        ));
         Ok(warnings)
     };
     let before = warnings(old).unwrap_or_default();
@@ -43,6 +46,18 @@ pub fn of_edit(
     caused.extend(crate::own_roles::lockout(old, new));
     caused.extend(older.map(Warning));
     Ok(caused)
+}
+
+/// This is no problem for `check`, because such a value also serves to turn the fast failover off.
+fn silence_beyond_lease(global: &GlobalConfig) -> Option<Warning> {
+    let (key, lease) = (global.leader_ttl).map_or(("ttl", global.ttl), |it| ("leader_ttl", it));
+    (global.primary_silence_timeout >= lease).then(|| {
+        Warning(format!(
+            "primary_silence_timeout={} has no effect beyond {key}={}: a silent primary is replaced when its lease expires. Raise {key} too",
+            global.primary_silence_timeout.as_secs_f64(),
+            lease.as_secs()
+        ))
+    })
 }
 
 /// Returns a finding for each setting of the cluster that certainly has no effect, or another one than it seems to have.
@@ -105,6 +120,21 @@ pub fn of_member(effective: &Effective) -> Vec<Problem> {
         object(&effective.tree, "postgresql"),
         &effective.global,
     )
+}
+
+/// Returns a finding for each of these new parameters of the cluster that the member's own configuration overrides.
+pub fn of_own_parameters(member: &str, local: &Value, parameters: &GucMap) -> Vec<Problem> {
+    let own = local["postgresql"]["parameters"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    own.filter(|(name, value)| !value.is_null() && crate::command_line::find(name).is_none())
+        .filter(|(name, value)| parameters.get(name).is_some_and(|it| !same(it, value)))
+        .map(|(name, _)| {
+            let text = format!("{name} has no effect on {member}: postgresql.parameters in its own file takes precedence");
+            Problem::new(ProblemKind::NoEffect, member, text)
+        })
+        .collect()
 }
 
 /// Returns the problems that a new cluster with this configuration would have.
@@ -333,6 +363,15 @@ mod tests {
         ] {
             assert_eq!(may_permit_replication(line, Some("rep")), permits, "{line}");
         }
+    }
+
+    #[test]
+    fn an_own_file_overrides_only_ordinary_parameters() {
+        let own = json!({"shared_buffers": "1GB", "max_connections": 50, "work_mem": "4MB"});
+        let new = json!({"shared_buffers": "2GB", "max_connections": 60, "work_mem": "4MB"});
+        let new = GucMap::from_object(new.as_object().unwrap());
+        let found = of_own_parameters("pg1", &json!({"postgresql": {"parameters": own}}), &new);
+        assert!(matches!(&found[..], [it] if it.text.starts_with("shared_buffers")));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use primacy_config::problems::of_own_parameters;
 use primacy_config::{DcsSection, GucMap};
 use primacy_dcs::StoreMemberState;
 use primacy_model::{Problem, State, StoreView};
@@ -89,7 +90,17 @@ impl Api {
             }
             self.ask(|reply| Request::Observe { reply }).await.ok()?;
             match parameters {
-                Some(_) => Some(json!({"problems": self.monitored(parameters, false).await?})),
+                Some(parameters) => {
+                    let mut problems = self.monitored(Some(parameters.clone()), false).await?;
+                    if let Some(own) = self.configuration.as_ref().map(|it| it.borrow()) {
+                        problems.extend(of_own_parameters(
+                            &own.local.name,
+                            &own.local_tree,
+                            &parameters,
+                        ));
+                    }
+                    Some(json!({"problems": problems}))
+                }
                 None => self.test(is_set("profile"), is_set("routine")).await,
             }
         };

@@ -84,7 +84,7 @@ fn changed_parameters(old: &Map, new: &Map) -> Map {
     new
 }
 
-/// Returns a problem for each of these parameters that `ALTER SYSTEM` overrides on a member that responds.
+/// Returns a problem for each of these parameters that `ALTER SYSTEM` or its own file overrides on a member that responds.
 async fn overridden(
     remote: &Remote,
     cluster: &Cluster,

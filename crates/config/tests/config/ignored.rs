@@ -293,3 +293,21 @@ fn the_warnings_that_an_edit_causes_come_first() {
         ]
     );
 }
+
+#[test]
+fn a_silence_timeout_must_be_below_the_lease() {
+    for (lease, expected) in [
+        ("", Some("beyond ttl=30")),
+        ("ttl: 40", Some("beyond ttl=40")),
+        ("ttl: 60", None),
+        ("ttl: 60\nleader_ttl: 10", Some("beyond leader_ttl=10")),
+    ] {
+        let text = format!("primary_silence_timeout: 40\n{lease}");
+        let found = warnings("{}", &text).concat();
+        assert!(
+            expected.map_or(found.is_empty(), |it| found.contains(it)),
+            "{lease}: {found}"
+        );
+        assert!(problems(&text, None).is_empty());
+    }
+}
