@@ -17,8 +17,7 @@ use crate::{Map, yaml};
 
 pub(crate) use kind::Kind;
 pub use page::{explain, reference};
-pub use similar::nearest;
-pub(crate) use similar::resembling;
+pub use similar::{nearest, resembling};
 
 /// Settings that stand together in the reference.
 struct Group {

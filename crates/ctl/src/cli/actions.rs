@@ -111,6 +111,22 @@ pub(super) fn with_help_of_action(command: Command, line: &[OsString]) -> Comman
 }
 
 impl Options {
+    /// Returns the error for an action that does not exist, or not with these arguments.
+    pub(crate) fn unknown_action(&self, arguments: &[&str]) -> crate::Failure {
+        let (command, action) = (
+            self.command.as_str(),
+            self.text("ACTION").unwrap_or_default(),
+        );
+        let known = ACTIONS.iter().filter(|it| it.words[0] == command);
+        let meant = primacy_config::settings::resembling(action, known.map(|it| it.words[1]));
+        let hint = (meant.filter(|it| *it != action)).map(|it| format!(" Did you mean '{it}'?"));
+        let line = [&[command, action], arguments].concat().join(" ");
+        self.invalid(format!(
+            "No such command '{line}'.{}",
+            hint.unwrap_or_default()
+        ))
+    }
+
     /// Returns a warning for each given option that the action does not read.
     pub(crate) fn ignored(&self) -> Vec<String> {
         let words = [&self.command, self.text("ACTION").unwrap_or_default()];

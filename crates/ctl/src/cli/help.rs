@@ -65,6 +65,8 @@ pub(super) fn suggestion(error: &clap::Error) -> Option<String> {
             "`primacy list` shows the members, and `primacy check` whether a failover would work."
                 .into(),
         ),
+        Some("report") => Some("For a bug report, attach the output of `primacy list -e`, `primacy check`, and `primacy why`.".into()),
+        Some("promote") => Some("`primacy switchover` and `primacy failover` promote a member, and `primacy promote-cluster` a standby cluster.".into()),
         Some(file) if file.contains('.') => None,
         _ => word(ContextKind::SuggestedSubcommand)
             .or_else(|| word(ContextKind::SuggestedArg))

@@ -438,6 +438,8 @@ mod tests {
             ("agnet", "Did you mean 'agent'?"),
             ("list --fromat json", "Did you mean '--format'?"),
             ("status", "`primacy check`"),
+            ("report", "`primacy why`"),
+            ("promote", "`primacy switchover`"),
             ("init shop", "Missing option '--address HOST'."),
         ] {
             let text = failure(Program::Primacy, line);

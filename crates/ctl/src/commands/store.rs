@@ -37,10 +37,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         ("backup", [file]) => backup(context, Path::new(file)).await,
         ("restore", [file]) => restore(context, Path::new(file)).await,
         ("recover", []) => recover(context).await,
-        _ => Err(Failure::Usage {
-            command: Some("store".into()),
-            text: format!("No such command 'store {action} {}'.", arguments.join(" ")),
-        }),
+        _ => Err(context.options.unknown_action(&arguments)),
     }
 }
 
