@@ -33,7 +33,7 @@ mod wal;
 pub use archive::ArchiveGap;
 pub use bootstrap::{Initialized, rewind_grants, router_grants};
 pub use citus::{CitusNode, CitusSession};
-pub use config::hba_quotes::HbaCheck;
+pub use config::hba_quotes::{HbaCheck, HbaToken, hba_fields};
 pub use config::recovery::{RecoveryTarget, is_recovery_guc, quote as quote_setting};
 pub use config::replace_file::replace as replace_file;
 pub use config::text_file::read_lossy;

@@ -145,6 +145,30 @@ async fn documents_can_be_json() {
 }
 
 #[tokio::test]
+async fn only_append_refuses_an_invalid_access_rule() {
+    let world = World::demo().await;
+    world.put("config", r#"{"postgresql":{"pg_hba":[]}}"#).await;
+    for (option, code) in [
+        ("--append postgresql.pg_hba=x", 1),
+        ("-s postgresql.pg_hba=[x]", 0),
+    ] {
+        let ran = run(&world, &format!("edit-config --force {option}"), code).await;
+        assert!(
+            ran.errors.contains("line 1 of postgresql.pg_hba"),
+            "{ran:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_mistyped_action_gets_a_suggestion() {
+    let world = World::demo().await;
+    for (line, meant) in [("backup lst", "'list'?"), ("store stats", "'status'?")] {
+        assert!(run(&world, line, 2).await.errors.contains(meant));
+    }
+}
+
+#[tokio::test]
 async fn a_line_is_appended_once_and_only_to_a_list() {
     let world = World::demo().await;
     run(

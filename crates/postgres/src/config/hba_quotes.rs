@@ -92,10 +92,10 @@ struct Scan {
     digest: DefaultHasher,
 }
 
-#[derive(Default)]
-struct Token {
-    text: String,
-    is_quoted: bool,
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct HbaToken {
+    pub text: String,
+    pub is_quoted: bool,
 }
 
 impl Scan {
@@ -121,7 +121,7 @@ impl Scan {
         }
     }
 
-    fn field(&mut self, tokens: &[Token], column: usize, file: &Path, depth: usize) {
+    fn field(&mut self, tokens: &[HbaToken], column: usize, file: &Path, depth: usize) {
         for token in tokens {
             if token.is_quoted {
                 self.is_quoted |= is_keyword(&token.text, column);
@@ -135,7 +135,7 @@ impl Scan {
     }
 
     /// Returns the fields of each line. PostgreSQL has the agent's permissions, so it loads no file that cannot be read here.
-    fn read(&mut self, file: &Path, depth: usize) -> Vec<Vec<Vec<Token>>> {
+    fn read(&mut self, file: &Path, depth: usize) -> Vec<Vec<Vec<HbaToken>>> {
         if depth > MAX_DEPTH {
             return Vec::new();
         }
@@ -149,7 +149,7 @@ impl Scan {
         // Before PostgreSQL 14, a backslash does not continue a line, such as a comment.
         let joined = text.replace("\\\n", "");
         let separate = text.lines().filter(|_| joined != text);
-        joined.lines().chain(separate).map(fields).collect()
+        joined.lines().chain(separate).map(hba_fields).collect()
     }
 }
 
@@ -168,9 +168,9 @@ fn is_keyword(text: &str, column: usize) -> bool {
 }
 
 /// Splits a line as PostgreSQL does. A comma directly after a token continues the field.
-fn fields(line: &str) -> Vec<Vec<Token>> {
-    let mut fields: Vec<Vec<Token>> = Vec::new();
-    let (mut token, mut in_quotes, mut continues) = (Token::default(), false, false);
+pub fn hba_fields(line: &str) -> Vec<Vec<HbaToken>> {
+    let mut fields: Vec<Vec<HbaToken>> = Vec::new();
+    let (mut token, mut in_quotes, mut continues) = (HbaToken::default(), false, false);
     for letter in line.chars().chain(['#']) {
         match letter {
             '"' => {

@@ -1,3 +1,4 @@
+mod access_rules;
 mod programs;
 
 use std::fs::File;
@@ -59,6 +60,9 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !quiet {
         show(context, &unified(&before, &edited.text)).await?;
     }
+    for finding in access_rules::review(&stored.value, &edited.config) {
+        context.warn(finding.text);
+    }
     for warning in warnings {
         context.warn(warning);
     }
@@ -104,6 +108,9 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
         }
         let bytes = read(context, &path).await?;
         config_change::apply(&mut config, &bytes, &path)?;
+        if option == "replace" {
+            primacy_ha::link::changes::keep_records(stored, &mut config);
+        }
     }
     for assignment in context.options.texts("set") {
         config_change::set(&mut config, &assignment)?;
@@ -111,8 +118,14 @@ async fn from_options(context: &mut Context, stored: &Map) -> Result<Edited, Fai
     for assignment in context.options.texts("pg") {
         config_change::set_parameter(&mut config, &assignment)?;
     }
+    let before = config.clone();
     for assignment in context.options.texts("append") {
         config_change::append(&mut config, &assignment)?;
+    }
+    // The other options only warn: they store any list in patronictl, and a fork of PostgreSQL may have further methods.
+    let findings = access_rules::review(&before, &config);
+    if let Some(finding) = findings.iter().find(|it| it.is_invalid) {
+        refuse!("the new {}. Nothing was changed", finding.text);
     }
     if context.options.is_set("restrict-roles") {
         primacy_config::own_roles::restrict(&mut config);
