@@ -7,20 +7,18 @@
 //! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`]. A checkpoint is also given up if a disk hangs |
 //! | client backends, the shutdown checkpoint | after the request's timeout, or when they stand still ([`hang`]). The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
-//! | a physical consumer that does not read | within a second if no successor depends on it ([`standbys`]), or if its host was lost before the stop. Otherwise after PostgreSQL's `wal_sender_timeout` |
+//! | a physical consumer that does not read | within a second if no successor depends on it ([`walsenders`]), or if its host was lost before the stop. Otherwise after PostgreSQL's `wal_sender_timeout` |
 //! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
 //! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
 mod hang;
 mod replay;
-mod standbys;
+mod walsenders;
 
-use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, Timeline};
@@ -29,8 +27,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::hang::HangWatch;
+use self::walsenders::Checkpoint;
 use crate::process::postmaster;
-use crate::replication::standbys::retransmits;
 use crate::sql::session;
 use crate::{Error, OperationLimit, Server};
 
@@ -48,9 +46,6 @@ const SENDERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time for logical consumers to confirm the end of the WAL. No member accepts writes meanwhile, and a consumer that is caught up
 /// needs milliseconds.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Retransmissions in a row after which a consumer's host counts as lost. They take at least 6 s, so a candidate that has just responded
-/// keeps its connection.
-const LOST_HOST_RETRANSMISSIONS: u32 = 5;
 /// Maximum time without progress after the shutdown checkpoint. It is the default of `wal_sender_timeout`, so a standby that PostgreSQL
 /// would wait for gets the end of the WAL.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -143,17 +138,6 @@ pub struct Stopped {
     pub mode: Option<StopMode>,
 }
 
-/// The walsenders by process ID.
-type Senders = BTreeMap<i32, Sender>;
-
-struct Sender {
-    application: String,
-    /// A description of the consumer, if it is a logical one.
-    logical: Option<String>,
-    /// More WAL was unsent than a Unix socket holds.
-    is_behind: bool,
-}
-
 impl StopMode {
     fn signal(self) -> Signal {
         match self {
@@ -187,7 +171,7 @@ impl Server {
             no_backends: false,
             checkpoint: Arc::default(),
         };
-        let has_checkpoint = Arc::clone(&events.checkpoint);
+        let checkpoint = Arc::clone(&events.checkpoint);
         let prepare = Instant::now() + STEP_TIMEOUT;
         let identity = match self.process(prepare).await? {
             Process::Running(identity) => {
@@ -228,15 +212,15 @@ impl Server {
         let senders = match request.mode {
             StopMode::Fast => {
                 let keeping = self.begin_keeping_wal(Instant::now() + SENDERS_TIMEOUT);
-                let (senders, kept) = tokio::join!(self.senders(), keeping);
+                let (senders, kept) = tokio::join!(self.walsenders(), keeping);
                 if let Err(error) = kept {
                     tracing::warn!(
                         "the shutdown checkpoint may remove WAL that pg_rewind needs: {error}"
                     );
                 }
-                Some(senders)
+                senders
             }
-            StopMode::Smart | StopMode::Immediate => None,
+            StopMode::Smart | StopMode::Immediate => Vec::new(),
         };
         // Our own session would keep a smart shutdown waiting.
         self.close_session(Instant::now() + STEP_TIMEOUT).await;
@@ -249,31 +233,26 @@ impl Server {
         };
         let mut mode = Some(request.mode);
         let stalled = async {
-            let Some(senders) = &senders else {
+            if request.mode != StopMode::Fast {
                 return std::future::pending().await;
-            };
+            }
             // The shutdown checkpoint needs the rest of the time.
             let patience = request.timeout.map_or(Duration::MAX, |timeout| timeout / 2);
-            let checkpoint = async {
+            let written = async {
                 sleep(CONSUMER_TIMEOUT.min(patience)).await;
-                self.end_consumers(identity, senders).await;
+                while !self.has_shutdown_checkpoint().await {
+                    checkpoint.is_overdue.store(true, Ordering::Relaxed);
+                    sleep(PROGRESS_INTERVAL).await;
+                }
+                checkpoint.is_overdue.store(false, Ordering::Relaxed);
             };
             tokio::select! {
-                () = checkpoint => self.until_stalled(identity).await,
+                () = written => self.until_stalled(identity).await,
                 () = watch.until_shutdown_hangs() => return Some(HUNG_IMMEDIATE_TIMEOUT),
             }
             request.timeout
         };
-        let end_senders = async {
-            let lost = lost_consumers(senders.as_ref()).await;
-            // The exit of a lost successor's walsender must not count as its confirmation.
-            let others = Vec::from_iter(senders.iter().flatten().filter(|it| !lost.contains(it.0)));
-            let unneeded = standbys::end_unneeded(others, &policy.successors, &has_checkpoint);
-            tokio::select! {
-                never = self.end_lost_consumers(identity, &lost) => never,
-                never = unneeded => never,
-            }
-        };
+        let end_senders = self.end_walsenders(identity, senders, &policy.successors, &checkpoint);
         let (has_ended, timeout) = tokio::select! {
             has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => (has_ended, request.timeout),
             timeout = stalled => (false, timeout),
@@ -318,82 +297,12 @@ impl Server {
         })
     }
 
-    /// Lists the walsenders while the server still accepts queries. Their process titles do not show reliably which ones are logical.
-    async fn senders(&self) -> Senders {
-        let sql = "SELECT pid, CASE WHEN a.datid IS NOT NULL THEN \
-                   coalesce('slot ' || slot_name, 'application ' || application_name) END, application_name, \
-                   (SELECT CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() - sent_lsn > 262144 END \
-                    FROM pg_catalog.pg_stat_replication r WHERE r.pid = a.pid) \
-                   FROM pg_catalog.pg_stat_activity a LEFT JOIN pg_catalog.pg_replication_slots ON active_pid = pid \
-                   WHERE backend_type = 'walsender'";
-        let rows = self.query(sql, Instant::now() + SENDERS_TIMEOUT).await;
-        let rows = rows.unwrap_or_default();
-        rows.iter()
-            .filter_map(|row| {
-                let sender = Sender {
-                    logical: row.get(1).map(str::to_owned),
-                    application: row.get(2).unwrap_or_default().to_owned(),
-                    is_behind: row.get(3) == Some("t"),
-                };
-                Some((row.get(0)?.parse().ok()?, sender))
-            })
-            .collect()
-    }
-
-    /// Terminates the walsenders whose hosts were lost before the stop. With a full socket, they would delay the shutdown checkpoint.
-    async fn end_lost_consumers(&self, identity: PostmasterIdentity, lost: &[i32]) -> Infallible {
-        if lost.is_empty() {
-            return std::future::pending().await;
-        }
-        tracing::info!("the shutdown does not wait for standbys whose hosts are lost");
-        // A walsender that blocks on its last message needs another signal.
-        loop {
-            let children = postmaster::children(identity.pid, &self.settings());
-            for (process, _) in children.into_iter().filter(|it| lost.contains(&it.0.pid)) {
-                let _ = postmaster::signal(process, Signal::TERM);
-            }
-            sleep(PROGRESS_INTERVAL).await;
-        }
-    }
-
-    /// Terminates the logical walsenders, and returns when the shutdown checkpoint is written. PostgreSQL writes it only after each logical
-    /// consumer has confirmed all WAL, which some never do. Their slots keep the unconfirmed changes.
-    async fn end_consumers(&self, identity: PostmasterIdentity, senders: &Senders) {
-        let mut logged = Vec::new();
-        loop {
-            let control = self.control_file(Instant::now() + STEP_TIMEOUT).await;
-            if control.is_ok_and(|control| {
-                matches!(
-                    control.data.state,
-                    ControlState::ShutDown | ControlState::ShutDownInRecovery
-                )
-            }) {
-                return;
-            }
-            for (process, title) in postmaster::children(identity.pid, &self.settings()) {
-                let consumer = match senders.get(&process.pid) {
-                    _ if !title.starts_with("walsender ") => None,
-                    Some(known) => known.logical.as_ref(),
-                    // A physical walsender changes this title when it sends WAL.
-                    None => title.ends_with(" START_REPLICATION").then_some(&title),
-                };
-                let Some(consumer) = consumer else {
-                    continue;
-                };
-                if !logged.contains(&process) {
-                    logged.push(process);
-                    tracing::warn!(
-                        "a logical consumer ({consumer}) delays the shutdown, because it has not confirmed all WAL: terminating its \
-                         walsender. The slot keeps the unconfirmed changes"
-                    );
-                }
-                // If the consumer does not read, the walsender blocks on its last message, and needs another signal.
-                if let Err(error) = postmaster::signal(process, Signal::TERM) {
-                    tracing::warn!("cannot terminate walsender {}: {error}", process.pid);
-                }
-            }
-            sleep(PROGRESS_INTERVAL).await;
-        }
+    async fn has_shutdown_checkpoint(&self) -> bool {
+        let control = self.control_file(Instant::now() + STEP_TIMEOUT).await;
+        matches!(
+            control.map(|it| it.data.state),
+            Ok(ControlState::ShutDown | ControlState::ShutDownInRecovery)
+        )
     }
 
     /// Returns when the remaining processes make no progress. Their titles name the file that they archive or the WAL that they have sent.
@@ -492,7 +401,9 @@ impl Server {
             if mode != StopMode::Immediate {
                 self.until_no_backends(identity).await;
                 events.no_backends();
-                while events.sender.is_some() && !events.checkpoint.load(Ordering::Relaxed) {
+                while events.sender.is_some()
+                    && !events.checkpoint.is_reported.load(Ordering::Relaxed)
+                {
                     self.look_for_checkpoint(Instant::now() + STEP_TIMEOUT, events)
                         .await;
                     sleep(CONTROL_FILE_INTERVAL).await;
@@ -534,7 +445,7 @@ impl Server {
     }
 
     async fn look_for_checkpoint(&self, deadline: Instant, events: &mut Events) {
-        if events.checkpoint.load(Ordering::Relaxed) || events.sender.is_none() {
+        if events.checkpoint.is_reported.load(Ordering::Relaxed) || events.sender.is_none() {
             return;
         }
         let Ok(control) = self.control_file(deadline).await else {
@@ -552,7 +463,7 @@ impl Server {
             }
             None => None,
         };
-        events.checkpoint.store(true, Ordering::Relaxed);
+        events.checkpoint.is_reported.store(true, Ordering::Relaxed);
         events.send(StopEvent::CheckpointWritten {
             checkpoint_lsn,
             previous_lsn,
@@ -603,18 +514,10 @@ impl Server {
     }
 }
 
-async fn lost_consumers(senders: Option<&Senders>) -> Vec<i32> {
-    let pids = Vec::from_iter(senders.into_iter().flat_map(Senders::keys).copied());
-    let is_lost = |pid: &i32| retransmits(*pid, LOST_HOST_RETRANSMISSIONS) == Some(true);
-    let search =
-        tokio::task::spawn_blocking(move || Vec::from_iter(pids.into_iter().filter(is_lost)));
-    search.await.unwrap_or_default()
-}
-
 struct Events {
     sender: Option<mpsc::Sender<StopEvent>>,
     no_backends: bool,
-    checkpoint: Arc<AtomicBool>,
+    checkpoint: Arc<Checkpoint>,
 }
 
 impl Events {
