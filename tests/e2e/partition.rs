@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use primacy_testkit::{
     ClusterBuilder, Failover, Network, StoreKind, TestCluster, Writer, sql, wait_until,
 };
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 mod quick {
     use super::*;
@@ -140,6 +140,53 @@ async fn a_silent_standby_is_replaced_as_root() -> Result<()> {
     cluster.wait_healthy().await?;
     let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
+}
+
+/// Both standbys lose their streams, and a checkpoint gives up their slots. It signals each walsender once, which is too little if the
+/// socket is full. In the asynchronous round, no commit waits that would make the agent end a connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_walsenders_block_neither_commits_nor_checkpoints_as_root() -> Result<()> {
+    for is_synchronous in [true, false] {
+        let parameters = json!({"wal_sender_timeout": "10min"});
+        let cluster = on_network(StoreKind::Embedded)
+            .merge_dynamic("postgresql", &json!({"parameters": parameters}))
+            .dynamic("synchronous_mode", json!(is_synchronous))
+            .start()
+            .await?;
+        let leader = cluster.wait_healthy().await?;
+        let port = cluster.agents[leader].postgres_port;
+        // PostgreSQL 12 never gives up a slot.
+        if sql::text(port, "SHOW server_version_num")
+            .await?
+            .starts_with("12")
+        {
+            cluster.pass();
+            break;
+        }
+        let client = sql::connect(port, "bulk").await?;
+        for statement in [
+            "ALTER SYSTEM SET max_slot_wal_keep_size = '16MB'",
+            "ALTER SYSTEM SET wal_keep_size = 0",
+            "SELECT pg_reload_conf()",
+        ] {
+            client.batch_execute(statement).await?;
+        }
+        for standby in cluster.others(leader) {
+            cluster.network()?.cut(standby, leader, Some(&[port]))?;
+        }
+        for statement in [
+            "SET synchronous_commit = local",
+            "SELECT pg_logical_emit_message(true, '', repeat('x', 60000000))",
+            "CHECKPOINT",
+            "RESET synchronous_commit",
+            "CREATE TABLE committed ()",
+        ] {
+            let done = timeout(cluster.timing.recovery(), client.batch_execute(statement));
+            done.await.with_context(|| format!("{statement} hangs"))??;
+        }
+        cluster.pass();
+    }
+    Ok(())
 }
 
 /// Applies the cut and checks that another member takes over, the old primary stops, and it rejoins after the network heals.

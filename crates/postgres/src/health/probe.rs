@@ -9,6 +9,8 @@
 //! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists. Its errors count as a response, and
 //!    only [`crate::health::writes`] reports them.
 //! 5. Some rounds also log in. A server whose files or shared memory are damaged responds at once, and refuses every session.
+//! 6. The query also finds walsenders that cannot exit. They are ended here, because the rounds run in every role and replication mode,
+//!    also while a step of the HA loop waits for such a walsender.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,6 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::health::writes::{SIGNS, Signs};
 use crate::process::postmaster;
+use crate::replication::standbys::STUCK_WALSENDERS;
 use crate::settings::{LocalAddress, Settings};
 use crate::{Error, Server};
 
@@ -253,14 +256,17 @@ impl Server {
     }
 
     async fn probe_query(&self, deadline: Instant) -> ProbeResult<Progress> {
-        let sql = format!("SELECT {PROGRESS}, {SIGNS}");
+        let sql = format!("SELECT {PROGRESS}, {STUCK_WALSENDERS}, {SIGNS}");
         match self.query(&sql, deadline).await {
             Ok(rows) => {
                 let field = |index| rows.first().and_then(|row| row.get(index));
+                if let Some(pids) = field(2) {
+                    self.end_stuck_walsenders(pids, deadline).await;
+                }
                 ProbeResult::Responded(Progress {
                     flushed: field(0).and_then(|text| text.parse().ok()),
                     awaited: field(1).is_some_and(|count| count != "0"),
-                    signs: rows.first().and_then(|row| Signs::read(row, 2)),
+                    signs: rows.first().and_then(|row| Signs::read(row, 3)),
                 })
             }
             Err(Error::Refused { code, .. }) if code != TOO_MANY_CONNECTIONS => {

@@ -9,6 +9,17 @@ use crate::{Error, Server};
 /// Retransmissions in a row after which a connection counts as broken. They take at least 1.4 s.
 const MAX_RETRANSMISSIONS: u32 = 3;
 
+/// A column with the process ids of the walsenders that were told to exit, and that block on their last message.
+///
+/// Such a walsender reads no new settings, and ignores `wal_sender_timeout`. The checkpointer signals only once for a slot beyond
+/// `max_slot_wal_keep_size`, and then waits. Meanwhile it frees no commit from an earlier `synchronous_standby_names`.
+/// WAL is sent without blocking, so `ClientWrite` shows a message. A logical walsender may also block on a notice of its plugin.
+pub(crate) const STUCK_WALSENDERS: &str = "(SELECT string_agg(pid::text, ',') FROM pg_catalog.pg_stat_activity \
+     WHERE wait_event = 'ClientWrite' \
+     AND pid IN (SELECT pid FROM pg_catalog.pg_stat_get_wal_senders() WHERE state IN ('catchup', 'streaming')) \
+     AND (datid IS NULL OR EXISTS (SELECT FROM pg_catalog.pg_stat_activity \
+         WHERE backend_type = 'checkpointer' AND wait_event = 'ReplicationSlotDrop')))";
+
 /// Returns whether the peer of one of the process's TCP connections has missed this many retransmissions in a row. Blocks.
 pub(crate) fn retransmits(pid: i32, times: u32) -> Option<bool> {
     let files = Process::new(pid).ok()?.fd().ok()?.flatten();
@@ -59,6 +70,19 @@ impl Server {
             })
         };
         Ok(rows.iter().filter_map(connection).collect())
+    }
+
+    /// Sends the second signal to the walsenders in a value of [`STUCK_WALSENDERS`].
+    pub(crate) async fn end_stuck_walsenders(&self, pids: &str, deadline: Instant) {
+        tracing::info!(
+            "walsender {pids} cannot exit, because its consumer does not read: signaling it again"
+        );
+        let sql = format!(
+            "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_replication WHERE pid IN ({pids})"
+        );
+        if let Err(error) = self.query(&sql, deadline).await {
+            tracing::warn!("cannot terminate walsender {pids}: {error}");
+        }
     }
 
     /// Signals the walsender of a connection to end. Returns false if the connection is no longer listed. A live standby reconnects.
