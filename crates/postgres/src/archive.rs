@@ -34,25 +34,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECKPOINT_SEGMENT: &str = "Latest checkpoint's REDO WAL file";
 
 impl Server {
-    /// Fetches a segment from the archive. Returns whether it succeeded.
-    pub(crate) async fn fetch_wal(
-        &self,
-        segment: &str,
-        configured: &str,
-        until: &OperationLimit,
-    ) -> bool {
-        let command = self.restore_command(configured);
-        if command.is_empty() {
-            return false;
-        }
-        let data_dir = &self.settings().data_dir;
-        let fetched =
-            run_restore_command(&command, segment, data_dir, Path::new("pg_wal"), until).await;
-        fetched
-            .inspect_err(|error| tracing::warn!("restore_command: {error}"))
-            .is_ok()
-    }
-
     /// Returns the `restore_command` of PostgreSQL's configuration, or else of the agent's.
     pub(crate) fn restore_command(&self, configured: &str) -> String {
         match configured {
@@ -104,7 +85,7 @@ impl Server {
 ///
 /// With `archive-async`, pgBackRest archives only the files that wait in the `pg_wal` of the data directory. It also fetches further files
 /// in the background, with a lock that stops the server's archiving. The variable overrides `pgbackrest.conf`, also within a script.
-/// Options would override the variable, or be invalid with it.
+/// Options would override the variable, or be invalid with it. WAL-G fetches further files too, unless its concurrency is 1.
 fn for_one_file(command: &str) -> String {
     let is_pgbackrest = Repository::new("", command).is_archive;
     let is_async = |word: &str| {
@@ -115,7 +96,7 @@ fn for_one_file(command: &str) -> String {
     let rest = words
         .filter(|it| !(is_pgbackrest && is_async(it)))
         .join(" ");
-    format!("export PGBACKREST_ARCHIVE_ASYNC=n; {rest}")
+    format!("export PGBACKREST_ARCHIVE_ASYNC=n WALG_DOWNLOAD_CONCURRENCY=1; {rest}")
 }
 
 /// pgBackRest's exit status for an invalid option.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use primacy_model::{ControlState, SystemIdentifier};
+use primacy_model::{ControlState, SystemIdentifier, chain};
 use tokio::time::Instant;
 
 use crate::data::transfer::Transfer;
@@ -77,7 +77,8 @@ impl Server {
         runs.is_ok() && control.is_ok_and(|control| control.data.rewindable)
     }
 
-    /// Stops the server, runs crash recovery if needed, saves unarchived WAL, and runs pg_rewind. Leaves the server stopped.
+    /// Stops the server, runs crash recovery if needed, fetches removed WAL, saves unarchived WAL, and runs pg_rewind.
+    /// Leaves the server stopped.
     ///
     /// If pg_rewind fails after it has started to write, the data can be neither started nor rewound: a second run would find the source's
     /// WAL in place of this server's. A durable marker next to the data directory records this state.
@@ -141,12 +142,14 @@ impl Server {
             let identity = self
                 .identify_same_system(&mut client, source, within(QUERIES_TIMEOUT))
                 .await?;
-            self.misleads_rewind(&mut client, identity.timeline, within(QUERIES_TIMEOUT))
-                .await
+            let deadline = within(QUERIES_TIMEOUT);
+            let history = client.history(identity.timeline, deadline).await?;
+            let misleads = self.misleads_rewind(&history, deadline).await?;
+            Ok((!misleads).then_some((history, identity.timeline)))
         };
-        match identify.await {
-            Ok(false) => {}
-            Ok(true) => {
+        let (history, timeline) = match identify.await {
+            Ok(Some(found)) => found,
+            Ok(None) => {
                 return Ok(RewindOutcome::Failed(
                     "it would miss changes, because a restore has returned to a time before an earlier change of timeline; \
                      reinitialize this member"
@@ -157,7 +160,9 @@ impl Server {
                 return Ok(RewindOutcome::OtherSystem(identifier));
             }
             Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
-        }
+        };
+        let fetch_wal = || self.fetch_wal_for_rewind(&history, timeline, &until);
+        let has_wal = fetch_wal().await.is_ok();
         salvage.await;
         if until.cancel.is_cancelled() {
             let what = "the rewind".into();
@@ -190,6 +195,13 @@ impl Server {
         self.load_working_settings(until.deadline).await;
         self.keep_unarchived_wal(&until).await?;
         self.archive_before_rewind(&source.conninfo, &until).await;
+        // The missing files may have been archived just now. If pg_rewind lacks one, it fails before it writes.
+        if !has_wal && let Err(error) = fetch_wal().await {
+            tracing::warn!(
+                "cannot fetch removed WAL from the archive: {}",
+                chain(&error)
+            );
+        }
         if let Err(error) = self.mark_begun(Unfinished::Rewind, until.deadline).await {
             // Prefer availability here: the parent of a mount point may be read-only, and failing would prevent every rewind.
             tracing::warn!(
@@ -310,70 +322,50 @@ impl Server {
             .with_credentials(credentials)
             .for_version(major);
         let passwords = self.password_file(&source.conninfo, credentials)?;
-        let configured = self
-            .value_after_start("restore_command", until.deadline)
-            .await
-            .unwrap_or_default();
         let inside = settings.config_dir.starts_with(&settings.data_dir);
-        let built_in = !configured.is_empty() && (major >= 15 || major >= 13 && inside);
         let options = &settings.rewind_options;
         for problem in &options.problems {
             tracing::error!("{problem}");
         }
-        let mut fetched = String::new();
-        loop {
-            let mut run = Run::new(settings.binary("pg_rewind"))
-                .kerberos(&settings)
-                .c_locale();
-            if built_in {
-                run = run.arg("--restore-target-wal");
-            }
-            if major >= 15 && !inside {
-                run = run.arg(format!(
-                    "--config-file={}",
-                    settings.config_file().display()
-                ));
-            }
-            if let Some(file) = &passwords {
-                run = run.env("PGPASSFILE", file.path());
-            }
-            let run = run
-                .args(&options.arguments)
-                .arg("--progress")
-                .arg("-D")
-                .arg(&settings.data_dir)
-                .arg(format!("--source-server={dsn}"))
-                .on_stderr_line(|line| {
-                    writes.fetch_or(line.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
-                });
-            let output = self
-                .transfer(Transfer::Rewind, run, Some(&source.conninfo), until)
-                .await?;
-            writes.fetch_or(output.stdout.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
-            if output.status.success() {
-                let nothing = [&output.stdout, &output.stderr]
-                    .iter()
-                    .any(|text| text.contains("no rewind required"));
-                return Ok(match nothing {
-                    true => Rewound::NothingToDo,
-                    false => Rewound::Yes,
-                });
-            }
-            let segment =
-                missing_segment(&output.stderr).or_else(|| missing_segment(&output.stdout));
-            match segment.filter(|segment| !built_in && *segment != fetched) {
-                Some(segment) if self.fetch_wal(&segment, &configured, until).await => {
-                    fetched = segment
-                }
-                _ => {
-                    return Err(Error::from(CommandError::Failed {
-                        program: settings.binary("pg_rewind"),
-                        status: output.status.to_string(),
-                        output: output.tail(),
-                    }));
-                }
-            }
+        let mut run = Run::new(settings.binary("pg_rewind"))
+            .kerberos(&settings)
+            .c_locale();
+        if major >= 15 && !inside {
+            run = run.arg(format!(
+                "--config-file={}",
+                settings.config_file().display()
+            ));
         }
+        if let Some(file) = &passwords {
+            run = run.env("PGPASSFILE", file.path());
+        }
+        let run = run
+            .args(&options.arguments)
+            .arg("--progress")
+            .arg("-D")
+            .arg(&settings.data_dir)
+            .arg(format!("--source-server={dsn}"))
+            .on_stderr_line(|line| {
+                writes.fetch_or(line.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
+            });
+        let output = self
+            .transfer(Transfer::Rewind, run, Some(&source.conninfo), until)
+            .await?;
+        writes.fetch_or(output.stdout.contains(BEGINS_TO_WRITE), Ordering::Relaxed);
+        if !output.status.success() {
+            return Err(Error::from(CommandError::Failed {
+                program: settings.binary("pg_rewind"),
+                status: output.status.to_string(),
+                output: output.tail(),
+            }));
+        }
+        let nothing = [&output.stdout, &output.stderr]
+            .iter()
+            .any(|text| text.contains("no rewind required"));
+        Ok(match nothing {
+            true => Rewound::NothingToDo,
+            false => Rewound::Yes,
+        })
     }
 
     /// Returns the first of these read-only files that the source has too. pg_rewind fails on those, and removes the others.
@@ -398,37 +390,5 @@ impl Server {
             }
         }
         Ok(None)
-    }
-}
-
-/// `could not open file "/data/pg_wal/000000010000000000000002": No such file or directory`
-fn missing_segment(output: &str) -> Option<String> {
-    let name = |line: &str| {
-        let path = line
-            .split_once("could not open file \"")?
-            .1
-            .split_once('"')?
-            .0;
-        let name = path.rsplit_once("pg_wal/")?.1;
-        let segment = name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        segment.then(|| name.to_owned())
-    };
-    output.lines().find_map(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn segments_that_pg_rewind_misses() {
-        let text =
-            "pg_rewind: error: could not open file \"/d/pg_wal/000000010000000000000002\": No such";
-        assert_eq!(
-            missing_segment(text).as_deref(),
-            Some("000000010000000000000002")
-        );
-        let text = "pg_rewind: error: could not open file \"/d/pg_wal/00000002.history\": No such";
-        assert_eq!(missing_segment(text), None);
     }
 }

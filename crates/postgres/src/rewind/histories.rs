@@ -6,17 +6,15 @@ use primacy_model::Timeline;
 use tokio::time::Instant;
 
 use crate::wal::history::end_of;
-use crate::{Error, HistoryLine, Server, WalsenderClient};
+use crate::{Error, HistoryLine, Server};
 
 impl Server {
-    /// Returns whether pg_rewind may miss changes of the local data. `timeline` is that of the `source`.
+    /// Returns whether pg_rewind may miss changes of the local data. `theirs` is the history of the source.
     pub(super) async fn misleads_rewind(
         &self,
-        source: &mut WalsenderClient,
-        timeline: Timeline,
+        theirs: &[HistoryLine],
         deadline: Instant,
     ) -> Result<bool, Error> {
-        let theirs = source.history(timeline, deadline).await?;
         let control = self.control_file(deadline).await?.data;
         let own = control
             .checkpoint_timeline
@@ -27,7 +25,7 @@ impl Server {
         Ok(mislead(
             &mine.map(|it| it.0).unwrap_or_default(),
             own,
-            &theirs,
+            theirs,
         ))
     }
 }

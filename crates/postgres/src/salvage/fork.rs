@@ -84,7 +84,7 @@ impl Server {
 }
 
 /// Returns where the first of the two servers left a timeline that they share, or [`OPEN`] if neither has.
-fn by_history(mine: &Lineage, theirs: &Lineage) -> Option<Fork> {
+pub(super) fn by_history(mine: &Lineage, theirs: &Lineage) -> Option<Fork> {
     let mut fork = None;
     // A restore can end several timelines at one position.
     let last_promotion = theirs.iter().nth_back(1).map(|it| it.1);

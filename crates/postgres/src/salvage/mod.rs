@@ -5,6 +5,7 @@
 //!
 //! Nothing may prevent the repair. Each step has a deadline, and its error becomes an entry of the report.
 
+mod archived;
 mod directory;
 mod fork;
 mod load;
@@ -205,7 +206,7 @@ impl Server {
             let segments = self.segments(&control, until.deadline).await?;
             Ok((control.data.system_identifier, segments))
         };
-        let (system, segments) = match listed.await {
+        let (system, mut segments) = match listed.await {
             Err(error) if !has_diverged => return Ok(not_compared(&error)),
             listed => listed?,
         };
@@ -228,6 +229,21 @@ impl Server {
         });
         let mut commits = Commits::default();
         if known.is_some() {
+            // A rewind has fetched this WAL already. A new copy does not need it, so the limits of the salvage apply.
+            let removed = fork.lsn.behind(segments.start());
+            if (1..=self.settings().salvage.max_size).contains(&removed) {
+                let limit = OperationLimit {
+                    deadline: halfway(until.deadline),
+                    cancel: until.cancel.clone(),
+                };
+                let fetched = self.fetch_removed_wal(&mut segments, fork.lsn, &limit);
+                if let Err(error) = fetched.await {
+                    tracing::warn!(
+                        "cannot fetch removed WAL from the archive: {}",
+                        chain(&error)
+                    );
+                }
+            }
             let (range, add) = ((fork.lsn, segments.last), Commits::add);
             let read = self.read_records(
                 &segments,

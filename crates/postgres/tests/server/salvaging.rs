@@ -792,3 +792,69 @@ server_test!(
         );
     }
 );
+
+/// Returns a stopped primary and its successor. Three lost commits, and the checkpoint two segments before them, are only in `archive`.
+/// Like WAL-G, the `restore_command` keeps changing files beside its target.
+async fn three_lost_in_archive(scratch: &Scratch, archive: &Path) -> (Node, Node) {
+    let (old, new) = pair(scratch, "CREATE TABLE t (v int)").await;
+    let fill_segments = |count| {
+        for _ in 0..count {
+            old.sql("INSERT INTO t VALUES (1)");
+            old.sql("SELECT pg_switch_wal()");
+        }
+    };
+    fill_segments(2);
+    old.sql("INSERT INTO t VALUES (1)");
+    promote(&new, &old).await;
+    fill_segments(3);
+    old.sql(&format!(
+        "ALTER SYSTEM SET restore_command = 'd=$(dirname %p)/.ahead; mkdir -p $d; rm -f $d/*; touch $d/%f; cp {}/%f %p'",
+        archive.display()
+    ));
+    old.stop(StopMode::Fast).await;
+    let control = old.server.control_file(soon()).await.unwrap();
+    let needed = control
+        .fields
+        .get("Latest checkpoint's REDO WAL file")
+        .unwrap();
+    std::fs::create_dir(archive).unwrap();
+    for entry in std::fs::read_dir(old.data_dir.join("pg_wal"))
+        .unwrap()
+        .flatten()
+    {
+        let name = entry.file_name().into_string().unwrap();
+        if name.len() == needed.len() && name < *needed {
+            std::fs::rename(entry.path(), archive.join(name)).unwrap();
+        }
+    }
+    (old, new)
+}
+
+server_test!(salvaging, a_rewind_reads_removed_wal_from_the_archive, {
+    let scratch = Scratch::new();
+    let (old, new) = three_lost_in_archive(&scratch, &scratch.path("archive")).await;
+    assert_eq!(rewind(&old, &new).await.unwrap().count, Some(3));
+    assert_eq!(old.sql("SELECT count(*) FROM t"), "3");
+});
+
+server_test!(salvaging, only_complete_archived_wal_is_counted, {
+    let scratch = Scratch::new();
+    let archive = scratch.path("archive");
+    let (old, new) = three_lost_in_archive(&scratch, &archive).await;
+    let files = std::fs::read_dir(&archive).unwrap().flatten();
+    let name = files.map(|it| it.file_name()).max().unwrap();
+    let whole = std::fs::read(archive.join(&name)).unwrap();
+    std::fs::write(archive.join(&name), &whole[..8192]).unwrap();
+    let source = RewindSource {
+        conninfo: new.conninfo(),
+        checkpoint_confirmed: true,
+    };
+    let outcome = old.server.rewind(&source, until()).await.unwrap();
+    assert!(matches!(outcome, RewindOutcome::Failed(_)), "{outcome:?}");
+    assert!(!old.data_dir.join("pg_wal").join(&name).exists());
+
+    // Before a new copy, the salvage fetches the files itself.
+    std::fs::write(archive.join(&name), whole).unwrap();
+    assert_eq!(salvage(&old, &new).await.count, Some(3));
+    assert!(!old.data_dir.join("pg_wal/.ahead").exists());
+});
