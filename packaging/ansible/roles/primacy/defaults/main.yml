@@ -7,3 +7,4 @@ primacy_client_names: []
 primacy_init_options: []
 primacy_pgbackrest_conf: ""
 primacy_backup_time: "03:00"
+primacy_restore_test_day: ""

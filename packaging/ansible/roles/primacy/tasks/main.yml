@@ -3,10 +3,16 @@
   ansible.builtin.import_tasks: packages.yml
   tags: [primacy_packages]
 
+- name: Look for the file that pgBackRest prefers
+  ansible.builtin.stat:
+    path: /etc/pgbackrest/pgbackrest.conf
+    get_checksum: false
+  register: primacy_preferred_conf
+
 - name: Configure pgBackRest
   ansible.builtin.copy:
     content: "{{ primacy_pgbackrest_conf }}"
-    dest: /etc/pgbackrest.conf
+    dest: "{{ primacy_preferred_conf.stat.path | default('/etc/pgbackrest.conf') }}"
     owner: postgres
     group: postgres
     mode: "0600"
@@ -40,9 +46,19 @@
       vars:
         primacy_candidates: "{{ primacy_existing + primacy_hosts.member | intersect(ansible_play_batch) }}"
 
+    - name: Read the schedule of the restore tests
+      ansible.builtin.command: primacy show-config
+      delegate_to: "{{ primacy_leader }}"
+      register: primacy_settings
+      changed_when: false
+      no_log: true
+      when: inventory_hostname == ansible_play_batch[0] and primacy_pgbackrest_conf | length > 0
+
     - name: Turn backups on
       ansible.builtin.command:
-        argv: [primacy, backup, enable, --daily, "{{ primacy_backup_time }}"]
+        argv: [primacy, backup, enable, --daily, "{{ primacy_backup_time }}", --verify, "{{ primacy_restore_test_day or present_day }}"]
+      vars:
+        present_day: "{{ (primacy_settings.stdout | from_yaml).backup.verify | default('sunday', true) }}"
       delegate_to: "{{ primacy_leader }}"
       register: primacy_backup
       changed_when: "'Nothing changed.' not in primacy_backup.stdout_lines"
