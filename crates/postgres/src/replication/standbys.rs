@@ -14,10 +14,10 @@ const MAX_RETRANSMISSIONS: u32 = 3;
 /// Such a walsender reads no new settings, and ignores `wal_sender_timeout`. The checkpointer signals only once for a slot beyond
 /// `max_slot_wal_keep_size`, and then waits. Meanwhile it frees no commit from an earlier `synchronous_standby_names`.
 /// WAL is sent without blocking, so `ClientWrite` shows a message. A logical walsender may also block on a notice of its plugin.
-pub(crate) const STUCK_WALSENDERS: &str = "(SELECT string_agg(pid::text, ',') FROM pg_catalog.pg_stat_activity \
+pub(crate) const STUCK_WALSENDERS: &str = "(SELECT string_agg(pid::text, ',') FROM pg_catalog.pg_stat_get_activity(NULL) \
      WHERE wait_event = 'ClientWrite' \
      AND pid IN (SELECT pid FROM pg_catalog.pg_stat_get_wal_senders() WHERE state IN ('catchup', 'streaming')) \
-     AND (datid IS NULL OR EXISTS (SELECT FROM pg_catalog.pg_stat_activity \
+     AND (datid IS NULL OR EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL) \
          WHERE backend_type = 'checkpointer' AND wait_event = 'ReplicationSlotDrop')))";
 
 /// Returns whether the peer of one of the process's TCP connections has missed this many retransmissions in a row. Blocks.
