@@ -178,6 +178,7 @@ impl World {
         self.clients.switchover = None;
         invariants::no_lost_commit::became_primary(self, node);
         invariants::false_alarm::became_primary(self, node);
+        crate::other_site::became_primary(self, node);
         self.reverts.unpublished.take_if(|it| it.writer != node);
         self.hurry_clients();
     }

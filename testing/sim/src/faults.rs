@@ -8,10 +8,10 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::invariants::{host_stays_up, short_outage};
+use crate::invariants::{Invariant, host_stays_up, short_outage};
 use crate::network::{End, Network};
 use crate::world::{Instant, NodeId, World};
-use crate::{sites, themes};
+use crate::{other_site, sites, themes};
 
 /// The complete input of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -183,6 +183,12 @@ pub enum What {
         reverts: bool,
     },
     ReinitializeLeftBehind,
+    /// `demote-cluster`, and `promote-cluster` at the end of the fault's duration.
+    DemoteCluster,
+    /// The linked site is promoted while this one accepts writes.
+    TestOtherSite,
+    /// The linked site is promoted while all hosts of this one are down. At the end, the operator promotes this one again.
+    PromoteOtherSite,
 }
 
 impl What {
@@ -216,6 +222,8 @@ impl What {
                 | What::Switchover { .. }
                 | What::ScheduledSwitchover
                 | What::Pause
+                | What::DemoteCluster
+                | What::PromoteOtherSite
                 | What::Configure(..)
                 | What::Upgrade { .. }
                 | What::AbortUpgrade
@@ -350,7 +358,7 @@ impl Plan {
         if plan.theme.is_none() && start_timeout == 300 && rng.random_bool(0.7) {
             plan.dynamic.shift_remove("primary_start_timeout");
         }
-        if rng.random_bool(0.3) {
+        if rng.random_bool(0.3) && !other_site::is_linked(&plan) {
             sites::add(&mut plan, &mut rng);
         }
         plan
@@ -751,6 +759,11 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
         }
         What::SetSite(letter) if begins => world.nodes[node].site = sites::name(*letter),
         What::SetSite(_) => {}
+        What::DemoteCluster if begins => other_site::demote_cluster(world),
+        What::PromoteOtherSite if begins => world.judged(Invariant::SiteRole),
+        What::DemoteCluster | What::PromoteOtherSite => other_site::promote_cluster(world),
+        What::TestOtherSite if begins => other_site::test_begins(world, lasts),
+        What::TestOtherSite => {}
         What::AbortUpgrade => world.abort_upgrade(begins),
         What::Upgrade { keep } if begins => world.begin_upgrade(keep.then_some(node)),
         What::EndUpgrade { reverts } if begins => world.end_upgrade(*reverts),
@@ -886,6 +899,9 @@ fn kind(what: &What) -> &'static str {
         What::ReinitializeAtOnce => "reinitialize, at once",
         What::Configure(..) => "configuration changed",
         What::SetSite(_) => "site changed",
+        What::DemoteCluster => "cluster demoted",
+        What::TestOtherSite => "other site tested",
+        What::PromoteOtherSite => "other site promoted",
         What::Upgrade { .. } => "upgrade",
         What::AbortUpgrade => "upgrade aborted",
         What::EndUpgrade { .. } => "upgrade finished or reverted",

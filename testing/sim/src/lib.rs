@@ -15,6 +15,7 @@ mod modelled;
 mod network;
 mod node;
 mod operator;
+mod other_site;
 mod postgres;
 mod pulse;
 mod report;

@@ -276,6 +276,20 @@ const THEMES: &[Theme] = &[
         prepare: |plan, rng| plan.watchdog_margin = Some([5, 1][rng.random_range(0..2)]),
         storm: watchdog_without_store,
     },
+    Theme {
+        name: "standby-cluster",
+        weight: 1,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.8) {
+                synchronous(plan, rng);
+            }
+            crate::other_site::link(plan);
+            // The other site sends no WAL, so it could not repair a member that has diverged before the demotion.
+            plan.faults.clear();
+            plan.tags = None;
+        },
+        storm: standby_cluster,
+    },
 ];
 
 /// The theme of all seeds from [`UPGRADE_SEEDS`] on, and of no other.
@@ -400,6 +414,68 @@ impl Storm<'_> {
             what,
         });
     }
+}
+
+/// Seconds in which a site takes a new role, with the longest `ttl`.
+const ROLE_CHANGE: f64 = 150.0;
+
+/// The site is demoted, or loses all hosts while the other site is tested or takes over.
+fn standby_cluster(storm: &mut Storm<'_>) {
+    let down = 2.0 * storm.ttl;
+    match storm.rng.random_range(0..4) {
+        0 => storm.add(
+            0.0,
+            down + 2.0 * ROLE_CHANGE,
+            Target::Node(0),
+            What::TestOtherSite,
+        ),
+        1 => storm.add(down, ROLE_CHANGE, Target::Node(0), What::PromoteOtherSite),
+        _ => return demoted_and_promoted(storm),
+    }
+    for node in 0..storm.nodes {
+        let lasts = down + storm.between(0.0, 20.0);
+        storm.add(5.0, lasts, Target::Node(node), What::KillNode);
+    }
+    storm.add(
+        down + 2.0 * ROLE_CHANGE,
+        1.0,
+        Target::Node(0),
+        What::BusyClients,
+    );
+}
+
+/// A standby cluster changes its leader, replaces members, and restarts agents. Any one member may be left for its promotion.
+fn demoted_and_promoted(storm: &mut Storm<'_>) {
+    let mut at = 30.0;
+    for _ in 0..storm.rng.random_range(0..4) {
+        let other = storm.other();
+        let (target, what) = storm.one_of(&[
+            (Target::Leader, What::Switchover { candidate: None }),
+            (Target::Leader, What::KillAgent),
+            (Target::Leader, What::KillNode),
+            (other, What::KillAgent),
+            (other, What::Reinitialize),
+        ]);
+        let lasts = storm.between(1.0, 2.0 * storm.ttl);
+        storm.add(at, lasts, target, what);
+        at += lasts + 60.0;
+    }
+    let (survivor, delay) = (
+        storm.rng.random_range(0..storm.nodes),
+        storm.between(0.1, 2.0 * storm.ttl),
+    );
+    for node in (0..storm.nodes).filter(|it| *it != survivor) {
+        if storm.rng.random_bool(0.8) {
+            storm.add(at, delay + ROLE_CHANGE, Target::Node(node), What::KillNode);
+        }
+    }
+    storm.add(0.0, at + delay, Target::Node(0), What::DemoteCluster);
+    storm.add(
+        at + delay + ROLE_CHANGE + 60.0,
+        1.0,
+        Target::Node(0),
+        What::BusyClients,
+    );
 }
 
 /// The agent is down and the fence disarmed when a pause ends. The next agent finds a primary without a lease, and fails before it gets

@@ -192,6 +192,7 @@ impl World {
         }
         faults::schedule(self);
         self.operator_looks();
+        crate::other_site::answer(self);
         let end = self.plan.length;
         self.run_until(end);
         if self.violation.is_none() {

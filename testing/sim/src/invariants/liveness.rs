@@ -78,7 +78,7 @@ pub(super) fn healed(world: &World) -> Result<(), String> {
     }
 }
 
-pub(super) fn summary(world: &World) -> String {
+pub(crate) fn summary(world: &World) -> String {
     let one = |node: NodeId| {
         let server = &world.servers[node];
         format!(

@@ -63,6 +63,7 @@ invariants! {
     ShortOutage "short-outage",
     ReadySuccessor "ready-successor",
     SiteForecast "site-forecast",
+    SiteRole "site-role",
     HostStaysUp "host-stays-up",
     LastCopy "last-copy",
     SafeAdvice "safe-advice",
