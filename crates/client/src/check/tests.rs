@@ -1,3 +1,4 @@
+use jiff::SignedDuration;
 use primacy_dcs::{StoreMember, StoreMemberState};
 use primacy_model::{Leader, Lsn, MemberData, State, SyncState, Version};
 use serde_json::json;
@@ -242,6 +243,27 @@ fn the_store_must_survive_the_leaders_host() {
             .map(|it| it.id)
             .collect();
         assert_eq!(ids, expected, "{first}");
+    }
+}
+
+#[test]
+fn the_forecast_names_an_election_in_an_external_store() {
+    let cluster = cluster();
+    for (store_leader, is_named) in [(1, true), (2, false)] {
+        let server = |number| StoreMember {
+            site: None,
+            address: format!("http://10.0.0.1{number}:2379"),
+            state: match number == store_leader {
+                true => StoreMemberState::Leader,
+                false => StoreMemberState::Follower,
+            },
+        };
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        facts.store.majority = Some(Majority {
+            members: [1, 2, 3].map(server).into(),
+            is_embedded: false,
+        });
+        assert_eq!(findings(&facts).contains("elect a leader"), is_named);
     }
 }
 
@@ -549,6 +571,7 @@ fn the_first_line_says_whether_writes_work() {
         json!({"holds": false, "reason": "the disk of pg1 is full"}),
     );
     let tried = with(&primary, "writes", json!({"holds": true}));
+    let expired = with(&tried, "problems", problem(ProblemKind::Expired));
     let unusable = with(&tried, "problems", problem(ProblemKind::RouterCannotUse));
     let locked_out = with(&tried, "problems", problem(ProblemKind::LoginRefused));
     let locked_out = with(&locked_out, "state", json!("unknown"));
@@ -593,6 +616,16 @@ fn the_first_line_says_whether_writes_work() {
             Some(&cluster),
             [Some(&unusable), replica, None],
             "Some writes may fail: a router cannot log in on pg1.",
+        ),
+        (
+            Some(&cluster),
+            [Some(&expired), replica, replica],
+            "Some writes may fail: the certificate of router r:5432",
+        ),
+        (
+            Some(&cluster),
+            [Some(&expired), Some(&informed), replica],
+            "Writes have stopped for the clients of router r:5432: the certificate",
         ),
         (
             Some(&cluster),
