@@ -4,6 +4,7 @@ use primacy_model::{Cluster, Member, ReplicationState, Role, State};
 
 use super::primary_timeline;
 use crate::decision::Upstream;
+use crate::rewind;
 use crate::situation::Situation;
 use crate::standby_cluster::remote;
 
@@ -17,7 +18,13 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
         return Upstream::Nobody;
     }
     if remote::follows_remote(s, cluster) {
-        return remote::upstream(s.global, cluster.is_led_by(s.me()));
+        let mut upstream = remote::upstream(s.global, cluster.is_led_by(s.me()));
+        if let Upstream::Remote(remote) = &mut upstream
+            && rewind::awaits_site_comparison(s, cluster)
+        {
+            (remote.connection, remote.slot) = (None, None);
+        }
+        return upstream;
     }
     let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
     named

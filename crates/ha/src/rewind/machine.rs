@@ -116,6 +116,7 @@ impl Machine {
         let known = &mut self.memory.divergence;
         let Some(section) = &self.global.standby_cluster else {
             known.remote_compared_at = None;
+            known.has_matched_remote = false;
             return;
         };
         let Some(wal) = self.server.wal.as_ref().filter(|wal| !wal.is_primary()) else {
@@ -123,6 +124,11 @@ impl Machine {
         };
         let receiver = wal.receiver.as_ref();
         if receiver.is_some_and(|receiver| receiver.status == "streaming") {
+            let sender = receiver.and_then(|receiver| receiver.sender_host.as_deref());
+            known.has_matched_remote |= self
+                .global
+                .upstream_hosts()
+                .any(|host| Some(host) == sender);
             known.remote_compared_at = None;
             known.streamed();
             return;
@@ -165,6 +171,7 @@ impl Machine {
                 undecided: Some((now, failures.saturating_add(1))),
             },
         };
+        known.has_matched_remote |= known.state == RewindState::NotNeeded;
     }
 
     /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, streams, or becomes a primary.

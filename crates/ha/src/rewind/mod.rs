@@ -8,6 +8,7 @@ mod tests;
 
 use std::time::Duration;
 
+use primacy_model::link::{SWITCH_KEY, SiteRole};
 use primacy_model::{Cluster, ControlState, Member, Role};
 
 use self::state::RewindState;
@@ -77,6 +78,25 @@ pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
     unknown && compares(s)
 }
 
+/// Returns whether this member must not connect to the linked site before a comparison. After a test or split brain, both sites may have
+/// a timeline of the same number. Each shutdown checkpoint begins a WAL file, so the records can even join, and PostgreSQL would replay
+/// the other site's WAL onto different data.
+///
+/// No comparison is made in a pause, or with a standby site. A switch of sites leaves both with the same WAL.
+pub(crate) fn awaits_site_comparison(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    let Some(site) = s.global.upstream_site() else {
+        return false;
+    };
+    let mut reports = s.memory.link.reports.iter();
+    let is_exempt = s.global.pause
+        || reports.any(|it| it.name == site.name && it.role == SiteRole::Standby)
+        || cluster
+            .config
+            .as_ref()
+            .is_some_and(|it| it.value.contains_key(SWITCH_KEY));
+    remote::follows_remote(s, cluster) && !s.memory.divergence.has_matched_remote && !is_exempt
+}
+
 /// Returns whether WAL may still arrive. An idle receiver stays in the state "waiting" indefinitely.
 pub(crate) fn receives(s: &Situation<'_>) -> bool {
     let receiver = s.wal().and_then(|wal| wal.receiver.as_ref());
@@ -124,6 +144,11 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         }
         RewindState::AwaitingReplay => check(s, &primary, why),
         RewindState::Initial if stopped => check(s, &primary, why),
+        RewindState::Initial | RewindState::NotNeeded
+            if !receives(s) && awaits_site_comparison(s, cluster) =>
+        {
+            check(s, &primary, why)
+        }
         RewindState::Check { undecided: None } => check(s, &primary, why),
         RewindState::Check {
             undecided: Some((_, tries)),

@@ -60,6 +60,9 @@ pub struct Divergence {
     pub(super) compared_at: Option<Moment>,
     /// When the WAL was last compared with the remote primary of a standby cluster.
     pub(super) remote_compared_at: Option<Moment>,
+    /// Since this became a standby cluster, the local WAL has matched the remote primary's, or was replaced. A stream from the standby
+    /// leader does not count, because the whole site may have diverged.
+    pub(super) has_matched_remote: bool,
     /// A rewind was postponed since the last comparison, because its source was not ready.
     pub(super) is_rewind_postponed: bool,
 }
@@ -149,6 +152,7 @@ impl Divergence {
     }
 
     pub(crate) fn copied(&mut self) {
+        self.has_matched_remote = true;
         self.other_system = None;
         self.former_primary = false;
         self.state = RewindState::NotNeeded;
@@ -159,6 +163,7 @@ impl Divergence {
     }
 
     pub(crate) fn rewound(&mut self) {
+        self.has_matched_remote = true;
         self.former_primary = false;
         self.state = RewindState::Succeeded;
     }

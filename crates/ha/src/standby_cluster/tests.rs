@@ -68,6 +68,29 @@ fn follow_upstream_of_a_standby_leader_is_the_remote_primary() {
 }
 
 #[test]
+fn divergence_compare_precedes_the_first_stream_from_a_linked_site() {
+    let linked = |state| {
+        leading().with(|w| {
+            w.global
+                .links
+                .others
+                .insert("shop".into(), Default::default());
+            w.wal().receiver = None;
+            w.memory.follow.configured = None;
+            w.memory.divergence.set(state);
+        })
+    };
+    // A stream from the former standby leader has left this state.
+    linked(RewindState::NotNeeded).because(Rule::DivergenceCompare);
+    let unreachable = linked(RewindState::Check {
+        undecided: Some((NOW, 1)),
+    });
+    assert_eq!(remote(&unreachable.step()).connection, None);
+    let rewound = unreachable.with(|w| w.memory.divergence.rewound());
+    assert!(remote(&rewound.step()).connection.is_some());
+}
+
+#[test]
 fn standby_cluster_without_a_host_reads_the_archive() {
     let world = leading().with(|w| {
         w.global.standby_cluster = Some(StandbyCluster {
