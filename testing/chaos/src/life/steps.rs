@@ -50,10 +50,11 @@ impl Life {
                     && (step.variant != Variant::Failover
                         || calm.report["failover"]["works"] == true)
             }
+            Kind::LoseWestLeader | Kind::ReplaceWestLeader => {
+                has_west && calm.west_report["failover"]["works"] == true
+            }
             Kind::CutLink
-            | Kind::ReplaceWestLeader
             | Kind::Restore
-            | Kind::LoseWestLeader
             | Kind::StartAlone
             | Kind::LoseSite
             | Kind::SwitchSites
