@@ -344,10 +344,10 @@ fn bootstrap_copy_in_a_standby_cluster() {
 #[test]
 fn sync_off_in_a_standby_cluster_spares_only_a_switch_of_sites() {
     for (primary, config, was_cleared, deletes) in [
-        ("pg2", json!({}), false, true),
-        ("pg1", json!({}), false, true),
-        ("pg2", json!({}), true, true),
-        ("pg1", json!({}), true, false),
+        ("pg2", json!({"ttl": 30}), false, true),
+        ("pg1", json!({"ttl": 30}), false, true),
+        ("pg2", json!({"ttl": 30}), true, true),
+        ("pg1", json!({"ttl": 30}), true, false),
         ("pg2", json!({"site_switchover": {}}), false, false),
     ] {
         let mut w = leading().sync(primary, &["pg3"]);
