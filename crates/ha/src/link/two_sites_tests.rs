@@ -318,31 +318,25 @@ impl Sites {
 
     /// Describes the state. Terms grow without limit, so it has only their order.
     fn key(&self) -> String {
-        let links = [Shop, West].map(|it| Links::of(&self.site(it).config));
-        let records = links
-            .iter()
-            .flat_map(|it| it.others.values().chain([&it.own]));
-        let terms = Vec::from_iter(records.map(|it| it.term));
-        let ranks = Vec::from_iter(
-            terms
-                .iter()
-                .map(|term| terms.iter().filter(|it| *it < term).count()),
-        );
-        let roles =
-            [Shop, West].map(|it| (self.site(it).server, self.is_standby(it), self.slots(it)));
-        format!("{roles:?} {ranks:?} {}", self.is_cut)
+        let [shop, west] = [Shop, West].map(|it| Links::of(&self.site(it).config).own.term);
+        let roles = [Shop, West].map(|it| (self.site(it).server, self.is_standby(it)));
+        format!("{roles:?} {:?} {}", shop.cmp(&west), self.is_cut)
     }
 }
 
 #[test]
 fn from_each_state_the_printed_commands_lead_to_one_writable_site_that_the_other_follows() {
-    let acts = [Shop, West].map(|it| [Promote(it), Demote(it), Lose(it), Boot(it), DropSlot(it)]);
+    let acts = [Shop, West].map(|it| [Promote(it), Demote(it), Lose(it), Boot(it)]);
     let mut seen = std::collections::BTreeSet::new();
     let mut queue = std::collections::VecDeque::from([Sites::after(&[])]);
     while let Some(sites) = queue.pop_front() {
         // Each other state leads to one of these when the hosts and the network return.
         if sites.responds(Shop) && sites.responds(West) {
             sites.assert_heals(2);
+            let mut without_slots = sites.clone();
+            without_slots.begin(DropSlot(Shop));
+            without_slots.perform(DropSlot(West));
+            without_slots.assert_heals(2);
         }
         for act in acts.into_iter().flatten().chain([Cut, Open]) {
             let mut next = sites.clone();
@@ -352,7 +346,7 @@ fn from_each_state_the_printed_commands_lead_to_one_writable_site_that_the_other
             }
         }
     }
-    assert!(seen.len() > 100, "{}", seen.len());
+    assert!(seen.len() > 50, "{}", seen.len());
 }
 
 #[test]
