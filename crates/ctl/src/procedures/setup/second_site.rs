@@ -137,7 +137,10 @@ pub(super) async fn invite(
     settings.extend(link.standby_records);
     member.patch_config(link.primary_patch.into()).await?;
     Progress::of(context).step(format!(
-"The slot {slot} keeps WAL for that site from now on. If you do not create the site, run `{}`.", changes::unlink(&first.name, &site.cluster.scope)));
+        "The slot {slot} keeps WAL for that site from now on. If you do not create the site, \
+         run `{}`.",
+        changes::unlink(&first.name, &site.cluster.scope)
+    ));
     let members = cluster
         .members
         .iter()
