@@ -1,17 +1,20 @@
 //! Checks that a cluster heals, and that it keeps its commits.
 //!
-//! No lost commit is excused: in synchronous mode, the manual allows a loss only after actions that no schedule contains.
+//! In synchronous mode, no lost commit is excused: the manual allows a loss only after actions that no schedule contains.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use primacy_testkit::ledger::Entry;
 use primacy_testkit::transactions::Audit;
 use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
 
 use crate::explanations::Explanations;
+use crate::inject::Record;
 use crate::verdicts::{Observations, Verdicts};
-use crate::{clock, log};
+use crate::{clock, log, losses};
 
 /// Maximum time from the end of the last fault until the cluster is healthy. It allows for a lease, the 90 s that a member may wait for
 /// absent ones, and a new copy on a busy machine.
@@ -32,7 +35,10 @@ pub(crate) struct Summary {
     faults: usize,
     leader_changes: usize,
     takeovers: usize,
+    switchovers: usize,
+    successful_switchovers: usize,
     rows: usize,
+    lost_rows: usize,
     longest_outage: Duration,
     longest_healing: Duration,
     late_acknowledgements: usize,
@@ -60,7 +66,7 @@ pub(crate) async fn healed(cluster: &TestCluster, writers: &[Writer]) -> Result<
 pub(crate) async fn commits(
     cluster: &TestCluster,
     writers: Vec<Writer>,
-    faults: usize,
+    record: &Record,
     outcome: Result<Outcome>,
 ) -> Result<Summary> {
     let mut ledger = TestCluster::collect(writers).await?;
@@ -71,20 +77,29 @@ pub(crate) async fn commits(
         routed,
         observations,
     } = outcome?;
-    durable?;
-    let verdicts = observations.judge(&ledger)?;
+    let lost = durable?;
+    let verdicts = observations.judge(&ledger);
 
     let (rows, longest_outage) = (ledger.acknowledged.len(), ledger.longest_outage());
     ledger.remove_late_acknowledgements();
     ledger.verify_single_writer()?;
+    let explanations = Explanations::audit(cluster, &ledger).await;
+    losses::audit(cluster, record, &ledger, &lost).await?;
     let logs: String = cluster.agents.iter().map(|agent| agent.log()).collect();
     let copies = logs.matches("replica has been created using").count();
     let pairs = ledger.acknowledged.windows(2);
     Ok(Summary {
-        explanations: Explanations::audit(cluster, &ledger).await?,
-        verdicts,
+        explanations: explanations?,
+        verdicts: verdicts?,
         routed,
-        faults,
+        faults: record.faults.len(),
+        switchovers: record.switchovers.len(),
+        successful_switchovers: record
+            .switchovers
+            .iter()
+            .filter(|it| it.successor.is_some())
+            .count(),
+        lost_rows: lost.len(),
         leader_changes: pairs.filter(|pair| pair[0].port != pair[1].port).count(),
         takeovers: logs.matches("taking over from").count(),
         rows,
@@ -95,8 +110,22 @@ pub(crate) async fn commits(
     })
 }
 
-/// Checks that every member has every acknowledged row, and prints the missing ones.
-async fn verify_rows(cluster: &TestCluster, ledger: &Ledger) -> Result<()> {
+/// Checks that every member has every acknowledged row, and prints the missing ones. In asynchronous mode, it omits and returns the rows
+/// that the leader lacks.
+async fn verify_rows(cluster: &TestCluster, ledger: &Ledger) -> Result<BTreeSet<Entry>> {
+    let mut lost = BTreeSet::new();
+    if !cluster.synchronous {
+        let port = cluster.agents[cluster.wait_healthy().await?].postgres_port;
+        lost.extend(ledger.missing(port).await?.iter().map(|it| it.entry));
+    }
+    let kept = ledger
+        .acknowledged
+        .iter()
+        .filter(|it| !lost.contains(&it.entry));
+    let ledger = Ledger {
+        acknowledged: kept.copied().collect(),
+        ..Ledger::default()
+    };
     let mut failures = Vec::new();
     for agent in &cluster.agents {
         let (name, port) = (&agent.name, agent.postgres_port);
@@ -125,7 +154,7 @@ async fn verify_rows(cluster: &TestCluster, ledger: &Ledger) -> Result<()> {
         failures.push(format!("{name} lacks {} acknowledged rows", missing.len()));
     }
     match failures.is_empty() {
-        true => Ok(()),
+        true => Ok(lost),
         false => bail!(failures.join("; ")),
     }
 }
@@ -135,6 +164,9 @@ impl Summary {
         self.faults += other.faults;
         self.leader_changes += other.leader_changes;
         self.takeovers += other.takeovers;
+        self.switchovers += other.switchovers;
+        self.successful_switchovers += other.successful_switchovers;
+        self.lost_rows += other.lost_rows;
         self.rows += other.rows;
         self.longest_outage = self.longest_outage.max(other.longest_outage);
         self.longest_healing = self.longest_healing.max(other.longest_healing);
@@ -150,7 +182,8 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} faults, {} changes of the leader, {} attempts at a fast failover, {} acknowledged rows, none lost, \
+            "{} faults, {} changes of the leader, {} attempts at a fast failover, {} of {} switchovers succeeded, \
+             {} acknowledged rows, {} lost in asynchronous mode, \
              longest outage {:.1} s, longest healing {:.1} s. \
              Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member. \
              Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer. Outages in `why`: {}. \
@@ -158,7 +191,10 @@ impl fmt::Display for Summary {
             self.faults,
             self.leader_changes,
             self.takeovers,
+            self.successful_switchovers,
+            self.switchovers,
             self.rows,
+            self.lost_rows,
             self.longest_outage.as_secs_f64(),
             self.longest_healing.as_secs_f64(),
             self.late_acknowledgements,

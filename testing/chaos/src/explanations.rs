@@ -2,58 +2,77 @@
 
 use std::fmt;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use jiff::Timestamp;
+use primacy_testkit::ledger::Acknowledged;
 use primacy_testkit::{Ledger, TestCluster, why};
 
-use crate::log;
+use crate::{clock, log};
+
+/// Maximum difference from the clients' outage, unless `why` calls its figure uncertain.
+const MARGIN_SECONDS: f64 = 2.0;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explanations {
     agree: usize,
-    lack_a_journal: usize,
-    differ: usize,
+    close_estimates: usize,
+    rough_estimates: usize,
+}
+
+/// Returns the output of `why` for the time between two commits.
+pub(crate) async fn explain(
+    cluster: &TestCluster,
+    last: &Acknowledged,
+    next: &Acknowledged,
+) -> Result<String> {
+    let [since, until] =
+        [last.sent, next.at].map(|it| (Timestamp::now() - it.elapsed()).to_string());
+    cluster
+        .control_ok(&["why", "--since", &since, "--until", &until])
+        .await
 }
 
 impl Explanations {
+    /// Checks the outage before each promotion.
     pub(crate) async fn audit(cluster: &TestCluster, ledger: &Ledger) -> Result<Self> {
-        let mut found = Explanations::default();
+        let (mut found, mut untruths) = (Explanations::default(), 0);
         for pair in ledger
             .acknowledged
             .windows(2)
-            .filter(|it| it[0].port != it[1].port)
+            .filter(|it| it[0].timeline != it[1].timeline)
         {
-            let (outage, end) = (
-                pair[1].at - pair[0].at,
-                Timestamp::now() - pair[1].at.elapsed(),
-            );
-            let output = cluster
-                .control_ok(&["why", "--until", &end.to_string()])
-                .await?;
-            let (answer, agrees) = (
-                why::answer(&output, "How long")?,
-                why::agrees(&output, outage)?,
-            );
+            let outage = (pair[1].at - pair[0].at).as_secs_f64();
+            let output = explain(cluster, &pair[0], &pair[1]).await?;
+            let answer = why::answer(&output, "How long").unwrap_or_default();
             log(&format!(
-                "the clients waited {:.1} s, and why says: {answer}",
-                outage.as_secs_f64()
+                "the clients waited {outage:.1} s until {}, and why says: {answer}",
+                clock(pair[1].at)
             ));
-            if agrees {
-                found.agree += 1;
-            } else if answer.contains("is missing") {
-                found.lack_a_journal += 1;
-            } else {
-                found.differ += 1;
-                log(&format!("their outage ended at {end}:\n{output}"));
+            // Only the leader's own journal has a restart. Patroni has none, and a full disk takes no entries.
+            if answer.is_empty() && pair[0].port == pair[1].port {
+                continue;
+            }
+            let agrees =
+                why::seconds(&output)?.is_some_and(|it| (it - outage).abs() <= MARGIN_SECONDS);
+            let is_uncertain = answer.contains("An estimate") || answer.starts_with("at least");
+            match (is_uncertain, agrees) {
+                (false, true) => found.agree += 1,
+                (true, true) => found.close_estimates += 1,
+                (true, false) => found.rough_estimates += 1,
+                (false, false) => {
+                    untruths += 1;
+                    log(&format!("that is wrong:\n{output}"));
+                }
             }
         }
+        ensure!(untruths == 0, "`why` was wrong about {untruths} outages");
         Ok(found)
     }
 
     pub(crate) fn add(&mut self, other: Self) {
         self.agree += other.agree;
-        self.lack_a_journal += other.lack_a_journal;
-        self.differ += other.differ;
+        self.close_estimates += other.close_estimates;
+        self.rough_estimates += other.rough_estimates;
     }
 }
 
@@ -61,8 +80,8 @@ impl fmt::Display for Explanations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} agree with the clients, {} lack a journal, {} differ",
-            self.agree, self.lack_a_journal, self.differ
+            "{} agree with the clients, {} estimates agree too, {} estimates differ",
+            self.agree, self.close_estimates, self.rough_estimates
         )
     }
 }

@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use primacy_testkit::etcd::EtcdCluster;
 use primacy_testkit::network::Loss;
+use primacy_testkit::store::Store;
 use primacy_testkit::{Pid, Signal, TestCluster, Writer, http, processes, wait_until};
 use serde_json::json;
+use tokio::task::JoinSet;
 
 use crate::log;
 use crate::schedule::{Direction, DiskFault, Fault, Kind, Part, Traffic};
@@ -29,6 +32,25 @@ pub(crate) struct Injected {
     pub(crate) until: Instant,
 }
 
+/// A request for a switchover, until its response.
+pub(crate) struct Switchover {
+    pub(crate) at: Instant,
+    pub(crate) until: Instant,
+    /// The port of the leader's PostgreSQL.
+    pub(crate) from: u16,
+    /// The new leader, if the response is a success.
+    pub(crate) successor: Option<String>,
+}
+
+/// What has been done to a cluster.
+#[derive(Default)]
+pub(crate) struct Record {
+    /// The member that runs Patroni.
+    pub(crate) patroni: Option<usize>,
+    pub(crate) faults: Vec<Injected>,
+    pub(crate) switchovers: Vec<Switchover>,
+}
+
 struct Active {
     kind: Kind,
     member: usize,
@@ -42,6 +64,7 @@ struct Injector {
     active: Vec<Active>,
     /// The members whose agents a fault has ended, and which have not started again.
     down: BTreeSet<usize>,
+    switchovers: JoinSet<Switchover>,
     losses: Vec<Loss>,
     delays: BTreeMap<usize, Duration>,
 }
@@ -51,9 +74,10 @@ pub(crate) async fn run(
     cluster: &mut TestCluster,
     writers: &[Writer],
     burst: &[Fault],
-) -> Result<Vec<Injected>> {
+    record: &mut Record,
+) -> Result<()> {
     let start = Instant::now();
-    let (mut last_fault, mut injected) = (start, Vec::new());
+    let mut last_fault = start;
     let mut injector = Injector::default();
     let mut faults = burst.iter().peekable();
     while faults.peek().is_some() || !injector.active.is_empty() || !injector.down.is_empty() {
@@ -63,15 +87,19 @@ pub(crate) async fn run(
             // A fault on a dead host would have no effect. This way, it hits the candidate.
             ranking.sort_by_key(|member| injector.has(*member, ends_host));
             let member = ranking[fault.rank % ranking.len()];
+            let mut fault = *fault;
+            if record.patroni == Some(member) {
+                fault.kind = fault.kind.for_patroni();
+            }
             log(&format!("{}: {fault}", cluster.agents[member].name));
             let at = Instant::now();
-            injected.push(Injected {
+            record.faults.push(Injected {
                 kind: fault.kind,
                 port: cluster.agents[member].postgres_port,
                 at,
                 until: at + fault.lasts,
             });
-            injector.begin(cluster, fault, member, ranking[0]).await?;
+            injector.begin(cluster, &fault, member, ranking[0]).await?;
             last_fault = last_fault.max(at + fault.lasts);
         }
         injector.give_turns(cluster).await?;
@@ -82,7 +110,67 @@ pub(crate) async fn run(
             "an agent does not exit after SIGTERM"
         );
     }
-    Ok(injected)
+    record
+        .switchovers
+        .extend(injector.switchovers.join_all().await);
+    Ok(())
+}
+
+fn switch_over(
+    cluster: &TestCluster,
+    leader: usize,
+    member: usize,
+    is_named: bool,
+) -> impl Future<Output = Switchover> + use<> {
+    let (port, from) = (
+        cluster.agents[leader].rest_port,
+        cluster.agents[leader].postgres_port,
+    );
+    let mut body = json!({"leader": cluster.agents[leader].name});
+    if is_named && member != leader {
+        body["candidate"] = json!(cluster.agents[member].name);
+    }
+    async move {
+        let at = Instant::now();
+        let response =
+            http::request(port, "POST", "/switchover", Some(&body), OPERATION_TIMEOUT).await;
+        match &response {
+            Ok(response) => log(&format!(
+                "switchover: {} {}",
+                response.status, response.body
+            )),
+            Err(error) => log(&format!("switchover: {error:#}")),
+        }
+        Switchover {
+            at,
+            until: Instant::now(),
+            from,
+            successor: response.ok().and_then(|it| {
+                let name = it.body.strip_prefix("Successfully switched over to ")?;
+                Some(name.trim_matches('"').to_owned())
+            }),
+        }
+    }
+}
+
+fn end_walsender(cluster: &TestCluster, leader: usize, standby: usize) {
+    let client = format!(" {}(", cluster.agents[standby].address());
+    let postmaster = cluster.agents[leader].postmaster_pid();
+    for pid in postmaster.map(processes::descendants).unwrap_or_default() {
+        let title = title(&pid);
+        if title.contains("walsender") && title.contains(&client) {
+            processes::signal(pid, Signal::SIGTERM);
+        }
+    }
+}
+
+/// Returns etcd, if its server with the member's number runs on the member's host.
+fn local_etcd(cluster: &TestCluster, member: usize) -> Option<&EtcdCluster> {
+    let (Store::Etcd(etcd) | Store::Etcd3(etcd)) = &cluster.store else {
+        return None;
+    };
+    let host = format!("{}:", cluster.agents[member].address());
+    (member < etcd.members() && etcd.host(member).starts_with(&host)).then_some(etcd)
 }
 
 /// Returns the member with the newest acknowledged commit, its synchronous standbys, and the others. Sends no request, which could hang.
@@ -135,22 +223,18 @@ impl Injector {
             Kind::Kill(part) => drop(signal(cluster, member, part, Signal::SIGKILL)?),
             Kind::PowerOff => drop(signal(cluster, member, Part::Host, Signal::SIGKILL)?),
             Kind::StopAgent => drop(signal(cluster, member, Part::Agent, Signal::SIGTERM)?),
-            Kind::Switchover => {
-                let port = cluster.agents[member].rest_port;
-                let body = json!({"leader": cluster.agents[leader].name});
-                tokio::spawn(async move {
-                    let body = Some(&body);
-                    match http::request(port, "POST", "/switchover", body, OPERATION_TIMEOUT).await
-                    {
-                        Ok(response) => log(&format!("switchover: status {}", response.status)),
-                        Err(error) => log(&format!("switchover: {error:#}")),
-                    }
-                });
+            Kind::Switchover { is_named } => {
+                self.switchovers
+                    .spawn(switch_over(cluster, leader, member, is_named));
             }
+            Kind::CutStream {
+                ends_walsender: true,
+            } => end_walsender(cluster, leader, member),
             Kind::Disk(DiskFault::Full) => cluster.disks[member].fill()?,
             Kind::Disk(DiskFault::NoInodes) => cluster.disks[member].exhaust_inodes()?,
             Kind::Disk(DiskFault::ReadOnly) => cluster.disks[member].make_read_only()?,
             Kind::Loss { .. }
+            | Kind::CutStream { .. }
             | Kind::CutRouter { .. }
             | Kind::BlockConnections { .. }
             | Kind::Delay(_)
@@ -243,6 +327,9 @@ impl Injector {
                 log(&format!("{name}: the agent starts"));
                 let status = cluster.agents[member].wait_exit(OPERATION_TIMEOUT).await?;
                 ensure!(status.code() != Some(101), "an agent had an internal error");
+                if let Some(etcd) = local_etcd(cluster, member) {
+                    etcd.start_member(member)?;
+                }
                 cluster.start_agent(member)?;
                 self.down.remove(&member);
             }
@@ -268,6 +355,7 @@ impl Injector {
                     peer,
                     traffic,
                 } => (percent, direction, peer, traffic),
+                Kind::CutStream { .. } => (100, Direction::Outgoing, None, Traffic::Postgres),
                 Kind::PowerOff => {
                     losses.push(from_router(member, Traffic::All));
                     (100, Direction::Both, None, Traffic::All)
@@ -389,7 +477,7 @@ fn signal(
             children
         }
         Part::Host => {
-            // A server of an external store is only frozen, because it could not be started again on its own.
+            // Of the external stores' servers, only those of etcd can be started again one by one. They are killed below.
             let spared = match signal {
                 Signal::SIGKILL => cluster.store.pids(),
                 _ => Vec::new(),
@@ -411,6 +499,11 @@ fn signal(
     };
     for pid in &pids {
         processes::signal(*pid, signal);
+    }
+    if (part, signal) == (Part::Host, Signal::SIGKILL)
+        && let Some(etcd) = local_etcd(cluster, member)
+    {
+        etcd.kill_member(member)?;
     }
     Ok(pids)
 }

@@ -1,9 +1,10 @@
-//! Injects seeded, overlapping faults into real clusters, and checks that they keep every acknowledged commit and heal by themselves.
+//! Injects seeded, overlapping faults into real clusters, and checks that they keep their promises on commits and heal by themselves.
 
 mod check;
 mod explanations;
 mod inject;
 mod life;
+mod losses;
 mod schedule;
 mod verdicts;
 
@@ -23,10 +24,12 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use check::{Outcome, Summary};
-use schedule::{Fault, burst, loss, pick};
+use inject::Record;
+use schedule::{Fault, burst, loss, pick, switchover};
 use verdicts::Observer;
 
-/// The number of bursts of faults in a round, which then takes three to six minutes. The loss of the leader's host follows them.
+/// The number of bursts of faults in a round, which then takes five to ten minutes. Two switchovers precede each burst, and the loss of
+/// the leader's host follows the last one.
 const BURSTS: usize = 4;
 /// The size of each member's disk: enough for the WAL that a primary keeps, and for a second copy of the data.
 const DISK_MEGABYTES: u32 = 1000;
@@ -50,12 +53,15 @@ struct Options {
     /// No round starts after this time; 0 runs one round
     #[arg(long, default_value_t = 10)]
     minutes: u64,
-    /// The value of synchronous_mode. The seed never chooses off, which loses commits and fails the check
+    /// The value of synchronous_mode
     #[arg(long)]
     mode: Option<Mode>,
     /// The value of synchronous_mode_strict
     #[arg(long)]
     strict: Option<bool>,
+    /// Whether one member runs Patroni. It cannot use the store raft
+    #[arg(long)]
+    patroni: Option<bool>,
     /// The number of members
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=7))]
     members: Option<u8>,
@@ -69,7 +75,7 @@ enum Schedule {
     Life(life::Options),
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 enum Mode {
     On,
     Quorum,
@@ -107,11 +113,19 @@ async fn main() -> Result<()> {
 /// Runs one schedule on a new cluster.
 async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let mut dice = ChaCha8Rng::seed_from_u64(seed);
-    let (builder, settings) = configure(options, &mut dice)?;
+    let (builder, settings, patroni) = configure(options, &mut dice)?;
     log(&format!("seed {seed}: {settings}"));
     let mut cluster = builder.prepare().await?;
     let ttl = cluster.timing.ttl;
-    let mut schedule: Vec<Vec<Fault>> = (0..BURSTS).map(|_| burst(&mut dice, ttl)).collect();
+    let mut schedule: Vec<Vec<Fault>> = (0..BURSTS)
+        .flat_map(|_| {
+            [
+                switchover(&mut dice, ttl),
+                switchover(&mut dice, ttl),
+                burst(&mut dice, ttl),
+            ]
+        })
+        .collect();
     schedule.push(loss(&mut dice, ttl));
     // The logs and the configuration must survive the faults of the disks.
     for agent in &cluster.agents {
@@ -123,9 +137,12 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
         Writer::paced(number, target, WRITE_INTERVAL, STANDBY_RETRY_DELAY)
     });
     let writers: Vec<Writer> = writers.collect();
-    let outcome = disturb(&mut cluster, &writers, &schedule).await;
-    let faults = schedule.iter().map(Vec::len).sum();
-    let result = check::commits(&cluster, writers, faults, outcome).await;
+    let mut record = Record {
+        patroni,
+        ..Record::default()
+    };
+    let outcome = disturb(&mut cluster, &writers, &schedule, &mut record).await;
+    let result = check::commits(&cluster, writers, &record, outcome).await;
     if result.is_err() {
         log(&format!("seed {seed} FAILED: {settings}"));
         keep_evidence(&cluster, seed, &schedule).await;
@@ -144,6 +161,7 @@ async fn disturb(
     cluster: &mut TestCluster,
     writers: &[Writer],
     schedule: &[Vec<Fault>],
+    record: &mut Record,
 ) -> Result<Outcome> {
     cluster.start_all()?;
     check::healed(cluster, writers)
@@ -151,10 +169,11 @@ async fn disturb(
         .context("the new cluster does not start")?;
     let router = Router::start_with(cluster, json!({"commit_outcome": true})).await?;
     let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
+    clients.allows_losses = !cluster.synchronous;
     let observer = Observer::start(cluster, router.port).await?;
-    let (mut longest_healing, mut injected) = (Duration::ZERO, Vec::new());
+    let mut longest_healing = Duration::ZERO;
     for (number, burst) in (1..).zip(schedule) {
-        injected.extend(inject::run(cluster, writers, burst).await?);
+        inject::run(cluster, writers, burst, record).await?;
         let healing = check::healed(cluster, writers).await?;
         log(&format!(
             "healed {:.1} s after burst {number}",
@@ -163,7 +182,7 @@ async fn disturb(
         longest_healing = longest_healing.max(healing);
         clients.wait_progress(2).await?;
     }
-    let observations = observer.stop(injected).await?;
+    let observations = observer.stop(record.faults.clone()).await?;
     let routed = clients.audit().await?;
     router.pass()?;
     Ok(Outcome {
@@ -173,8 +192,12 @@ async fn disturb(
     })
 }
 
-/// Returns the cluster's builder and a description. Draws the same numbers whatever the options are, so they do not shift the schedule.
-fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, String)> {
+/// Returns the cluster's builder, a description, and the member that runs Patroni. Draws the same numbers whatever the options are,
+/// so they do not shift the schedule.
+fn configure(
+    options: &Options,
+    dice: &mut impl Rng,
+) -> Result<(ClusterBuilder, String, Option<usize>)> {
     use StoreKind::{Embedded, Etcd3};
     let is_flexible = options
         .store
@@ -184,15 +207,30 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
         .members
         .unwrap_or(if is_flexible { members } else { 3 });
     ensure!(is_flexible || members == 3, "this store needs --members 3");
-    let store = pick(dice, &[Embedded, Embedded, Etcd3]);
-    // An embedded store of two members would stop with each of them.
-    let store = options
-        .store
-        .unwrap_or(if members == 2 { Etcd3 } else { store });
-    let mode = match options
+    let mode = options
         .mode
-        .unwrap_or(pick(dice, &[Mode::On, Mode::Quorum]))
-    {
+        .unwrap_or(pick(dice, &[Mode::On, Mode::Quorum, Mode::Off, Mode::Off]));
+    // Most users of Patroni have asynchronous clusters on etcd.
+    let is_usual = mode == Mode::Off;
+    let has_patroni = options
+        .patroni
+        .unwrap_or(dice.random_ratio(1, 3) && is_usual && options.store.is_none());
+    let store = pick(
+        dice,
+        &[Embedded, if is_usual { Etcd3 } else { Embedded }, Etcd3],
+    );
+    // An embedded store of two members would stop with each of them.
+    let store = options.store.unwrap_or(if members == 2 || has_patroni {
+        Etcd3
+    } else {
+        store
+    });
+    ensure!(
+        !has_patroni || store != Embedded,
+        "Patroni needs another --store"
+    );
+    let patroni = has_patroni.then_some(1);
+    let mode = match mode {
         Mode::On => json!(true),
         Mode::Quorum => json!("quorum"),
         Mode::Off => json!(false),
@@ -221,6 +259,7 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
             .ext4_disks(DISK_MEGABYTES)
             .postgresql("pg_hba", json!(NETWORK_RULES))
             .members(members.into())
+            .patroni(patroni.as_slice())
             .merge_dynamic("postgresql", &parameters)
             // Without this setting, an interrupted pg_rewind needs an operator.
             .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
@@ -232,7 +271,10 @@ fn configure(options: &Options, dice: &mut impl Rng) -> Result<(ClusterBuilder, 
         description += &format!(", {key} {value}");
         builder = builder.dynamic(key, value);
     }
-    Ok((builder, description))
+    if let Some(member) = patroni {
+        description += &format!(", Patroni on pg{}", member + 1);
+    }
+    Ok((builder, description, patroni))
 }
 
 /// Prints the schedule and the members' states, and copies their directories with logs, journals, and data.

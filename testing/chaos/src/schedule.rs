@@ -49,7 +49,29 @@ pub(crate) enum Kind {
     /// Kills the host after cutting it off, so that no connection is reset.
     PowerOff,
     StopAgent,
-    Switchover,
+    /// Drops the member's packets to the other servers. Without its walsender, the leader no longer knows how much WAL it has.
+    CutStream {
+        ends_walsender: bool,
+    },
+    /// The leader gets the request, as from the command. If it names a candidate, that is the member.
+    Switchover {
+        is_named: bool,
+    },
+}
+
+impl Kind {
+    /// Returns the fault for a member that runs Patroni. It has no fence, so without a watchdog its primary outlives a stalled agent.
+    pub(crate) fn for_patroni(self) -> Self {
+        match self {
+            Kind::Throttle {
+                part: Part::Replay, ..
+            } => self,
+            Kind::Freeze(_) | Kind::Throttle { .. } | Kind::Kill(Part::Agent) | Kind::Disk(_) => {
+                Kind::PowerOff
+            }
+            _ => self,
+        }
+    }
 }
 
 /// A fault of the disk with the member's data, WAL, journal, and embedded store.
@@ -129,6 +151,39 @@ pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
     faults
 }
 
+/// Returns a switchover. Its candidate may have lost its stream, and either member may lose its power in the middle.
+pub(crate) fn switchover(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+    let rank = pick(dice, &[1, 1, 2]);
+    let request = Fault {
+        at: time(dice, &[(300, 1500), (1500, 5000)]),
+        lasts: Duration::ZERO,
+        rank,
+        kind: Kind::Switchover {
+            is_named: dice.random_ratio(2, 3),
+        },
+    };
+    let cut = Fault {
+        at: Duration::ZERO,
+        lasts: request.at + time(dice, &[(500, 4000), (4000, 12_000)]),
+        rank,
+        kind: Kind::CutStream {
+            ends_walsender: dice.random_ratio(2, 3),
+        },
+    };
+    let power_off = Fault {
+        at: request.at + time(dice, &[(50, 500), (500, 2000)]),
+        lasts: pick(dice, &[ttl / 4, ttl * 3 / 2]),
+        rank: pick(dice, &[0, 0, rank]),
+        kind: Kind::PowerOff,
+    };
+    let faults = [
+        dice.random_ratio(1, 2).then_some(cut),
+        Some(request),
+        dice.random_ratio(1, 5).then_some(power_off),
+    ];
+    faults.into_iter().flatten().collect()
+}
+
 /// Returns the loss of the leader's host, which tests the promise of `check`. The disk of a standby may have a fault by then.
 pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
     let loss = Fault {
@@ -173,7 +228,7 @@ fn kind(dice: &mut impl Rng) -> Kind {
     let backend = Backend(dice.random_range(0..100));
     let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);
     let direction = pick(dice, &[Both, Both, Incoming, Outgoing]);
-    match dice.random_range(0..48) {
+    match dice.random_range(0..52) {
         // An isolated primary still has its clients, so this fault is the most likely to lose commits.
         0..6 => Kind::Loss {
             percent: 100,
@@ -211,7 +266,9 @@ fn kind(dice: &mut impl Rng) -> Kind {
             runs: time(dice, &[(10, 60)]),
             waits: time(dice, &[(100, 400), (400, 1500)]),
         },
-        _ => Kind::Switchover,
+        _ => Kind::Switchover {
+            is_named: dice.random(),
+        },
     }
 }
 

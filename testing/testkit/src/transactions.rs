@@ -58,6 +58,8 @@ impl Answers {
 }
 
 pub struct Transactions {
+    /// Lets the audit accept a success without rows, as after an asynchronous failover.
+    pub allows_losses: bool,
     port: u16,
     answers: Answers,
     /// Dropping it stops the clients.
@@ -81,6 +83,7 @@ impl Transactions {
             .map(|client| run(port, client, answers.clone(), pause.subscribe()))
             .collect();
         Ok(Self {
+            allows_losses: false,
             port,
             answers,
             pause,
@@ -142,6 +145,7 @@ impl Transactions {
         for (client, answers) in (0..).zip(self.answers.lock().iter()) {
             for (number, answer) in (0..).zip(answers) {
                 let (counter, allowed) = match answer {
+                    Answer::Committed if self.allows_losses => (&mut audit.committed, [0, ROWS]),
                     Answer::Committed => (&mut audit.committed, [ROWS; 2]),
                     Answer::Retry => (&mut audit.retried, [0; 2]),
                     Answer::Closed => (&mut audit.closed, [0; 2]),

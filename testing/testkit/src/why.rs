@@ -14,14 +14,20 @@ pub fn answer<'a>(output: &'a str, question: &str) -> Result<&'a str> {
         .trim())
 }
 
+/// Returns the seconds of the reported outage, unless they are only a lower limit.
+pub fn seconds(output: &str) -> Result<Option<f64>> {
+    let words: Vec<&str> = answer(output, "How long")?.split(' ').collect();
+    Ok(match words[..] {
+        [minutes, "min", seconds, ..] => {
+            Some(60.0 * minutes.parse::<f64>()? + seconds.parse::<f64>()?)
+        }
+        [seconds, "s", ..] => Some(seconds.parse()?),
+        _ => None,
+    })
+}
+
 /// Returns whether the reported outage equals a client's, within a second or a tenth.
 pub fn agrees(output: &str, measured: Duration) -> Result<bool> {
-    let words: Vec<&str> = answer(output, "How long")?.split(' ').collect();
-    let seconds = match words[..] {
-        [minutes, "min", seconds, ..] => 60.0 * minutes.parse::<f64>()? + seconds.parse::<f64>()?,
-        [seconds, "s", ..] => seconds.parse()?,
-        _ => return Ok(false),
-    };
     let measured = measured.as_secs_f64();
-    Ok((seconds - measured).abs() <= (measured / 10.0).max(1.0))
+    Ok(seconds(output)?.is_some_and(|it| (it - measured).abs() <= (measured / 10.0).max(1.0)))
 }
