@@ -8,6 +8,10 @@ use primacy_model::{Cluster, Lsn, Member, MemberName, SlotKind, slot_name};
 use super::path;
 use crate::situation::Situation;
 
+/// Bytes by which the slot of the upstream site advances: a WAL file of the default size. Replay moves between any two passes of a
+/// busy server, so a slot that followed it exactly would keep the agent from all later work.
+const UPSTREAM_SLOT_STEP: u64 = 16 << 20;
+
 /// A slot that should exist.
 pub(super) struct DesiredSlot {
     pub(super) kind: SlotKind,
@@ -90,7 +94,7 @@ fn position_of_upstream(s: &Situation<'_>, slot: &str) -> Option<Lsn> {
     let wal = s
         .wal()
         .filter(|_| is_upstreams && crate::link::streams(s))?;
-    Some(wal.replay_lsn)
+    Some(Lsn(wal.replay_lsn.0 - wal.replay_lsn.0 % UPSTREAM_SLOT_STEP))
 }
 
 /// Returns the other members without the tag `nostream`.

@@ -286,6 +286,25 @@ fn slots_change_depends_on_cluster_type() {
 }
 
 #[test]
+fn slots_change_for_the_upstream_site_ends_while_replay_continues() {
+    for (at, advances) in [(Lsn(0x100), true), (POSITION, false)] {
+        let upstreams = with(slot("site_shop", false), |it| it.restart_lsn = Some(at));
+        let world = world("pg2", &[slot("pg1", false), slot("pg3", false), upstreams]).with(|w| {
+            w.global.standby_cluster = Some(standby_cluster());
+            w.global.links.others.entry("shop".into()).or_default().name = "shop".into();
+            permanent(w, "site_shop", SlotKind::Physical);
+            w.wal().replay_lsn = Lsn(POSITION.0 + 0x100);
+        });
+        let found = changes(&world);
+        assert_eq!(
+            found.iter().any(|it| it.starts_with("site_shop>")),
+            advances,
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
 fn slots_change_in_a_standby_cluster() {
     for (cluster_type, expected) in [
         (None, true),
