@@ -183,7 +183,7 @@ pub(super) fn drop_abandoned(
 ) -> Option<Step> {
     let request = cluster.failover.as_ref()?;
     let leader = request.leader.as_ref()?;
-    if request.handed_over_at.is_some() || s.global.pause || s.is_primary() {
+    if request.handed_over_at.is_some() || s.is_primary() {
         return None;
     }
     let member = cluster
@@ -195,7 +195,8 @@ pub(super) fn drop_abandoned(
     let was_preparing = member.data.awaits_candidates
         && member.data.state == Some(primacy_model::State::Stopping)
         && cluster.member(leader).is_none();
-    if !would_hand_over && member.data.switchover_wait.is_none() && !was_preparing {
+    let was_waiting = member.data.switchover_wait.is_some() || was_preparing;
+    if !would_hand_over && !was_waiting {
         return None;
     }
     why.record(

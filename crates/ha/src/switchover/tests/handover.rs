@@ -121,6 +121,9 @@ fn only_an_older_leader_hands_over_without_a_position() {
         assert!(acquires(&racing("pg2", release, None)));
     }
     for release in ["0.6.0", "0.10.1", "1.0.0-rc1"] {
-        assert_eq!(racing("pg2", Some(release), None).step(), CLEARED);
+        for is_paused in [false, true] {
+            let world = racing("pg2", Some(release), None).with(|w| w.global.pause = is_paused);
+            assert_eq!(world.step(), CLEARED);
+        }
     }
 }
