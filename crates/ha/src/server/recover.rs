@@ -13,7 +13,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{follow, lost_wal, promotion, rewind, switchover};
 
-/// Maximum time for which a crash recovery waits for the promotion of this member's successor. Most promotions take a tenth of it.
+/// Maximum time for which a stopped former leader waits for the promotion of its successor. Most promotions take a tenth of it.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
@@ -91,7 +91,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             upstream: Upstream::Nobody,
         }));
     }
-    if let Some(step) = rewind::decide(s, cluster, why) {
+    if !is_successor_late(s, cluster)
+        && let Some(step) = rewind::decide(s, cluster, why)
+    {
         return Ok(step);
     }
     let upstream = match rewind::is_to_be_compared(s) || rewind::is_to_be_promoted(s, cluster) {
@@ -104,6 +106,14 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     );
     why.summary("starting as a secondary");
     Ok(Step::StartJob(Job::Start { upstream }))
+}
+
+/// Returns whether the successor of a clean stop may be lost. The former leader has all commits, and must run to take part in the next race.
+fn is_successor_late(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    let clean = s.memory.demotion.filter(|it| it.shutdown_lsn.is_some());
+    let released_at = clean.and_then(|it| it.released_at);
+    released_at.is_some_and(|at| s.now.since(at) >= PROMOTION_TIMEOUT)
+        && rewind::is_to_be_promoted(s, cluster)
 }
 
 /// Returns whether the stopped server can only start as a primary. After a crash, the recovery writes the configured `wal_level`.

@@ -6,8 +6,8 @@ use primacy_model::{ControlState, FailoverRequest, Lsn, Role, State, Version};
 
 use super::{CLEARED, HERE};
 use crate::leader::state::Demotion;
-use crate::tests::world::{NOW, World};
-use crate::{DemotionMode, Handover, Job, Rule, Step, StoreStep};
+use crate::tests::world::{NOW, World, leader};
+use crate::{DemotionMode, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
 
 const END: Lsn = Lsn(HERE + 800);
 
@@ -84,6 +84,29 @@ fn only_a_synchronous_standby_or_a_failover_needs_no_checkpoint() {
     assert_eq!(
         unclean().failover(None, Some("pg2")).step(),
         Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+}
+
+#[test]
+fn the_former_leader_starts_if_its_successor_is_not_promoted() {
+    let released = |seconds_ago| {
+        stopped(9, Some(END), None).with(|w| {
+            (w.cluster.leader, w.cluster.failover) = (Some(leader("pg2")), None);
+            w.lease = Lease::None;
+            w.memory.divergence.demoted();
+            w.memory.demotion.as_mut().unwrap().released_at =
+                Some(NOW - Duration::from_secs(seconds_ago));
+        })
+    };
+    assert!(matches!(
+        released(2).because(Rule::DivergenceWaitPromotion),
+        Step::WaitUntil(_)
+    ));
+    assert_eq!(
+        released(3).step(),
+        Step::StartJob(Job::Start {
+            upstream: Upstream::Nobody
+        })
     );
 }
 
