@@ -408,6 +408,14 @@ impl Shell {
         });
         StopPolicy {
             hang_timeout: global.primary_hang_timeout,
+            is_verified: self.machine.memory().handover.is_some()
+                && matches!(
+                    job,
+                    Job::Stop {
+                        reason: primacy_ha::StopReason::Demotion(_),
+                        ..
+                    }
+                ),
             successors: match (job, names) {
                 (Job::Restart { .. }, _) => Successors::Itself,
                 (_, Some(names)) => {

@@ -242,10 +242,19 @@ impl Machine {
         self.note_need_for_archive();
         self.note_commit_mode();
         self.memory.catch_up = CatchUp::next(&self.situation(None, now, wall));
-        if let Some(handover) = &mut self.memory.handover
-            && self.memory.demotion.is_some_and(|it| it.stopped)
-        {
-            handover.stopped_at.get_or_insert(now);
+        if let Some(handover) = &mut self.memory.handover {
+            let is_stopped = self.memory.demotion.is_some_and(|it| it.stopped);
+            if is_stopped {
+                handover.stopped_at.get_or_insert(now);
+            }
+            if is_stopped
+                || self
+                    .job
+                    .as_ref()
+                    .is_some_and(|it| it.shutdown_lsn.is_some())
+            {
+                handover.checkpoint_at.get_or_insert(now);
+            }
         }
         self.hold_archive(now);
         let promise = self.memory.failsafe.promise.as_ref();

@@ -161,6 +161,7 @@ impl CatchUp {
     pub(crate) fn handover(&self) -> Option<Handover> {
         Some(Handover {
             successor: self.successor.clone()?,
+            checkpoint_at: None,
             stopped_at: None,
         })
     }

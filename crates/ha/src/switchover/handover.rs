@@ -1,7 +1,7 @@
 //! Passes the leader lock on after the stop of a switchover, so that no commit is lost in any replication mode.
 //!
 //! 1. The stopped leader keeps its lock until the successor reports the position of the shutdown checkpoint. If that takes too long, it
-//!    removes the request, and leads again.
+//!    chooses another member that has it, unless the operator has named one. Otherwise it removes the request, and leads again.
 //! 2. It writes the successor and that position into `/failover`, and then releases the lock. Patroni and earlier releases read this as
 //!    an operator's choice.
 //! 3. If the successor fails now, a member without that position leaves the lock to the former leader.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use primacy_model::{Cluster, FailoverRequest, Lsn, Member, MemberName};
 
 use super::candidates::possible_for;
-use super::lies_ahead;
+use super::{lies_ahead, successor};
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handover {
     pub successor: MemberName,
+    /// When the shutdown checkpoint became known. The postmaster may send WAL for much longer.
+    pub(crate) checkpoint_at: Option<Moment>,
     pub(crate) stopped_at: Option<Moment>,
 }
 
@@ -93,13 +95,21 @@ impl Handover {
             candidate: Some(successor.clone()),
             ..request.clone()
         };
-        let only_successor = |NeedsPeerReports(mut members)| {
-            members.retain(|name, _| name == successor);
+        let is_overdue =
+            |since: Option<Moment>| since.is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT);
+        let may_substitute = request.candidate.is_none() && is_overdue(self.checkpoint_at);
+        let needed = |NeedsPeerReports(mut members)| {
+            members.retain(|name, _| may_substitute || name == successor);
             NeedsPeerReports(members)
         };
-        if possible_for(s, cluster, Some(&named), None, Some(position), why)
-            .map_err(only_successor)?
+        let chosen = match possible_for(s, cluster, Some(&named), None, Some(position), why)
+            .map_err(needed)?
         {
+            true => Some(successor),
+            false if may_substitute => successor::with_position(s, cluster, request, position),
+            false => None,
+        };
+        if let Some(successor) = chosen {
             why.summary(format!("switchover: handing over to {successor}"));
             let text = FailoverRequest::handover_json(s.me(), successor, position);
             return Ok(Some(Step::Store(StoreStep::WriteFailover(
@@ -107,10 +117,7 @@ impl Handover {
                 text,
             ))));
         }
-        if self
-            .stopped_at
-            .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT)
-        {
+        if is_overdue(self.stopped_at) {
             let text = format!("{successor} has not confirmed the shutdown checkpoint");
             return Ok(Some(give_up(s, request, &text, why)));
         }

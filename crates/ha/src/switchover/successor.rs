@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use primacy_model::{Cluster, FailoverRequest, MemberName, ReplicationState};
+use primacy_model::{Cluster, FailoverRequest, Lsn, MemberName, ReplicationState};
 
 use super::candidates::possible_for;
 use crate::race::state::PeerReport;
@@ -59,6 +59,19 @@ pub(crate) fn able<'a>(
         })
         .filter_map(|(name, report)| Some((name, report.as_ref()?)))
         .collect()
+}
+
+/// Returns the best of the [`able`] members that have reached `position`.
+pub(super) fn with_position<'a>(
+    s: &Situation<'a>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    position: Lsn,
+) -> Option<&'a MemberName> {
+    let mut able = able(s, cluster, request);
+    able.retain(|(_, report)| report.position >= position);
+    rank(s, cluster, &mut able, |_| false);
+    able.first().map(|(name, _)| *name)
 }
 
 /// Sorts the [`able`] members, the successor first. `is_stalled` names those that were seen to confirm no WAL.

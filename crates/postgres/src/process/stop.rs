@@ -7,7 +7,7 @@
 //! | the checkpoints and `before_stop` | after the request's timeout, or [`CHECKPOINT_TIMEOUT`] and [`HOOK_TIMEOUT`]. A checkpoint is also given up if a disk hangs |
 //! | client backends, the shutdown checkpoint | after the request's timeout, or when they stand still ([`hang`]). The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
-//! | a physical consumer that does not read | within a second if no successor depends on it ([`walsenders`]), or if its host was lost before the stop. Otherwise after PostgreSQL's `wal_sender_timeout` |
+//! | a physical consumer that does not read | within a second if no successor depends on it ([`walsenders`]), or if its host was lost before the stop. In a switchover, after 5 s. Otherwise after PostgreSQL's `wal_sender_timeout` |
 //! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
 //! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
@@ -99,6 +99,8 @@ pub struct StopPolicy {
     /// Maximum time without progress before the shutdown checkpoint. With zero, there is no limit.
     pub hang_timeout: Duration,
     pub successors: Successors,
+    /// The caller verifies that a successor has all WAL, so giving up a silent standby loses no commit.
+    pub is_verified: bool,
 }
 
 /// The server that continues the WAL after a shutdown.
@@ -252,7 +254,7 @@ impl Server {
             }
             request.timeout
         };
-        let end_senders = self.end_walsenders(identity, senders, &policy.successors, &checkpoint);
+        let end_senders = self.end_walsenders(identity, senders, policy, &checkpoint);
         let (has_ended, timeout) = tokio::select! {
             has_ended = self.wait_for_shutdown(identity, request.mode, deadline, &mut events) => (has_ended, request.timeout),
             timeout = stalled => (false, timeout),

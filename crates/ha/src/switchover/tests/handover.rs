@@ -16,7 +16,7 @@ fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> 
         .stopped(ControlState::ShutDown)
         .failover(Some("pg1"), None);
     world
-        .peers(&[("pg2", position), ("pg3", Some(END.0))])
+        .peers(&[("pg2", position), ("pg3", Some(HERE))])
         .with(|w| {
             (w.memory.role, w.memory.state) = (Role::Demoted, State::Stopped);
             w.memory.demotion = Some(Demotion {
@@ -27,6 +27,7 @@ fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> 
             });
             w.memory.handover = Some(Handover {
                 successor: "pg2".into(),
+                checkpoint_at: Some(NOW - Duration::from_secs(seconds_ago)),
                 stopped_at: Some(NOW - Duration::from_secs(seconds_ago)),
             });
         })
@@ -71,6 +72,16 @@ fn the_leader_leads_again_if_its_successor_lacks_the_checkpoint() {
     }
     let paused = stopped(3, Some(END), Some(HERE)).with(|w| w.global.pause = true);
     assert_eq!(written(paused.step()).candidate, Some("pg1".into()));
+}
+
+#[test]
+fn another_member_with_the_checkpoint_replaces_a_successor_that_no_operator_has_named() {
+    let lost = |seconds_ago| {
+        stopped(seconds_ago, Some(END), None).peers(&[("pg2", None), ("pg3", Some(END.0))])
+    };
+    assert!(matches!(lost(2).step(), Step::WaitUntil(_)));
+    assert_eq!(written(lost(3).step()).candidate, Some("pg3".into()));
+    assert_eq!(lost(3).failover(Some("pg1"), Some("pg2")).step(), CLEARED);
 }
 
 #[test]

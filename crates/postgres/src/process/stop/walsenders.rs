@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use self::choice::{Consumer, Progress, Reason, choose};
-use super::{SENDERS_TIMEOUT, Successors};
+use super::{SENDERS_TIMEOUT, StopPolicy};
 use crate::Server;
 use crate::process::activity::Connections;
 use crate::process::postmaster;
@@ -26,6 +26,8 @@ use crate::replication::standbys::retransmits;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Equal measurements after which a walsender stands still. They outlast a round trip between continents.
 const STILL_CHECKS: u32 = 4;
+/// Equal measurements after which a consumer counts as lost, if [`StopPolicy::is_verified`]. A slow disk delays it for less than these 5 s.
+const LOST_CHECKS: u32 = 50;
 /// Retransmissions in a row after which a consumer's host counts as lost. They take at least 6 s, so a candidate that has just responded
 /// keeps its connection.
 const LOST_HOST_RETRANSMISSIONS: u32 = 5;
@@ -73,7 +75,12 @@ impl Walsender {
         }
     }
 
-    fn measure(&mut self, connections: &Connections, has_checkpoint: bool) -> Progress {
+    fn measure(
+        &mut self,
+        connections: &Connections,
+        has_checkpoint: bool,
+        policy: &StopPolicy,
+    ) -> Progress {
         if self.is_terminated {
             return Progress::Disconnected;
         }
@@ -99,6 +106,9 @@ impl Walsender {
         };
         self.last = now;
         match self.still_checks {
+            LOST_CHECKS.. if policy.is_verified && self.consumer.logical.is_none() => {
+                Progress::HostLost
+            }
             STILL_CHECKS.. => Progress::Stalled,
             _ if waits => Progress::Receiving,
             _ => Progress::Served,
@@ -109,7 +119,7 @@ impl Walsender {
         let pid = self.process.pid;
         match reason {
             Reason::HostLost => tracing::info!(
-                "the shutdown does not wait for walsender {pid}, whose consumer's host is lost"
+                "the shutdown does not wait for walsender {pid}, whose consumer does not respond"
             ),
             Reason::Unneeded => tracing::info!(
                 "the shutdown does not wait for walsender {pid}, whose consumer takes no WAL"
@@ -156,14 +166,14 @@ impl Server {
         &self,
         identity: PostmasterIdentity,
         mut senders: Vec<Walsender>,
-        successors: &Successors,
+        policy: &StopPolicy,
         checkpoint: &Checkpoint,
     ) -> Infallible {
         mark_lost_hosts(&mut senders).await;
         let (mut is_overdue, mut is_list_complete) = (false, false);
         loop {
             let consumers = Vec::from_iter(senders.iter().map(|it| &it.consumer));
-            let reasons = choose(&consumers, successors, is_overdue);
+            let reasons = choose(&consumers, &policy.successors, is_overdue);
             for (sender, reason) in senders.iter_mut().zip(reasons) {
                 if sender.is_terminated {
                     // A walsender that blocks on its last message needs another signal.
@@ -183,7 +193,7 @@ impl Server {
                 && let Ok(connections) = spawn_blocking(Connections::read).await
             {
                 for sender in &mut senders {
-                    sender.consumer.progress = sender.measure(&connections, has_checkpoint);
+                    sender.consumer.progress = sender.measure(&connections, has_checkpoint, policy);
                 }
             }
         }

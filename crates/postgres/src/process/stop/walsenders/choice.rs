@@ -21,7 +21,7 @@ pub(super) enum Progress {
     Served,
     /// WAL or a confirmation is outstanding, and nothing moves.
     Stalled,
-    /// The consumer's host was lost before the stop.
+    /// The consumer's host was lost before the stop, or has been silent for too long since.
     HostLost,
     /// The connection has ended, and the consumer may lack WAL.
     Disconnected,
