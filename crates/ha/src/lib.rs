@@ -86,6 +86,7 @@ pub use slots::state::SlotsProgress;
 pub use slots::{LogicalSlot, LogicalSlotChange, SlotChange, is_unknown_slot, shares_slot};
 pub use switchover::catch_up::{CatchUp, Postponements};
 pub use switchover::handover::{Handover, guards_switchovers};
+pub use switchover::successor::stands_still;
 pub use time::Moment;
 pub use upgrade::state::{PhaseProgress, UpgradeJob, UpgradeProgress, UpgradeTask};
 pub use watchdog::state::WatchdogProgress;

@@ -1,6 +1,6 @@
 //! What only the forecast of a switchover needs: its successor, and whether that member would get all WAL.
 
-use primacy_ha::{Forecast, guards_switchovers};
+use primacy_ha::{Forecast, guards_switchovers, stands_still};
 use primacy_model::MemberName;
 
 use super::Facts;
@@ -16,9 +16,11 @@ impl Facts<'_> {
     pub(super) fn missing_stream(&self, candidate: &MemberName) -> Option<String> {
         let status = Status::parse(&self.of(candidate)?.status);
         let leader = self.report_of(self.cluster.leader_name()?)?;
-        let is_behind =
-            !leader.in_recovery && self.report_of(candidate)?.position < leader.position;
-        (is_behind && self.lacks_stream(candidate, &status)).then(|| {
+        let report = self.report_of(candidate)?;
+        let is_behind = !leader.in_recovery && report.position < leader.position;
+        let is_cut_off =
+            self.lacks_stream(candidate, &status) || stands_still(self.cluster, candidate, &report);
+        (is_behind && is_cut_off).then(|| {
             format!("{candidate} does not stream, and lacks WAL of the primary. Repair its replication, or choose another member")
         })
     }

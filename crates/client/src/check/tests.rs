@@ -268,6 +268,18 @@ fn the_forecast_names_an_election_in_an_external_store() {
 }
 
 #[test]
+fn no_switchover_is_promised_to_a_standby_that_stands_still() {
+    for (position, works) in [(700, false), (750, true)] {
+        let mut cluster = cluster();
+        cluster.status.optime = Lsn(800);
+        cluster.members[1].data.xlog_location = Some(Lsn(700));
+        let mut facts = facts(&cluster, [900, position, 900]);
+        member(&mut facts, "pg2").status["replication_state"] = json!("streaming");
+        assert_eq!(judge(&facts, Some(&"pg2".into())).works(), Some(works));
+    }
+}
+
+#[test]
 fn a_leader_that_is_stopping_is_reported() {
     let cluster = cluster();
     let mut facts = facts(&cluster, [900, 900, 900]);

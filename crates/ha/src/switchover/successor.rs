@@ -74,6 +74,13 @@ pub(super) fn with_position<'a>(
     able.first().map(|(name, _)| *name)
 }
 
+/// Returns whether a standby lacks WAL that the leader had published before the report, and has received none since its own last
+/// publication. It may still count as streaming, if packets are dropped or its upstream in a cascade is cut off.
+pub fn stands_still(cluster: &Cluster, name: &MemberName, report: &PeerReport) -> bool {
+    let published = cluster.member(name).and_then(|it| it.data.xlog_location);
+    report.position < cluster.status.optime && published == Some(report.position)
+}
+
 /// Sorts the [`able`] members, the successor first. `is_stalled` names those that were seen to confirm no WAL.
 pub(crate) fn rank(
     s: &Situation<'_>,
@@ -87,7 +94,9 @@ pub(crate) fn rank(
             .member(name)
             .and_then(|it| it.data.replication_state);
         Objections {
-            receives_no_wal: is_stalled(name) || state != Some(ReplicationState::Streaming),
+            receives_no_wal: is_stalled(name)
+                || stands_still(cluster, name, report)
+                || state != Some(ReplicationState::Streaming),
             leaves_site: site.is_some() && report.site != *site,
             priority: Reverse(report.tags.failover_priority()),
             is_delayed: report.replay.is_delayed,
