@@ -52,7 +52,9 @@ impl Signs {
         // The WAL also has the commits that have waited for a standby in vain.
         let may_have_waited =
             change.commits == Commits::Synchronous && !agree(began, Some(self.first_sign));
+        // A leader that returns has restarted, and so reports no last commit.
         let was_idle = change.is_planned
+            && change.from != change.to
             && last_commit.is_none_or(|at| began.duration_since(at) > COMMIT_MAX_AGE);
         let is_known = none_later && !may_have_waited && (was_idle || agree(began, last_commit));
         (began, (!is_known).then_some(Doubt::Start))

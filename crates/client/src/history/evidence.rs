@@ -74,11 +74,12 @@ impl Cause<'_> {
             && (self.is_requested || self.stop.is_some_and(|it| cites(it, Rule::AgentShutdown)))
     }
 
-    fn text(&self, from: &MemberName, is_restore: bool) -> String {
+    fn text(&self, from: &MemberName, to: Option<&MemberName>, is_restore: bool) -> String {
         match self.stop {
             _ if is_restore => "an operator restored a backup".to_owned(),
             _ if self.is_deposed => format!("{from} was silent"),
             _ if self.is_interrupted => format!("{from} failed during a switchover"),
+            _ if self.is_requested && to == Some(from) => "a switchover failed".to_owned(),
             _ if self.is_requested => "an operator requested it".to_owned(),
             Some(stop) => match CAUSES.iter().find(|(rule, _)| cites(stop, *rule)) {
                 Some((_, cause)) => format!("{from} {cause}"),
@@ -143,7 +144,7 @@ impl LeadershipEnd<'_> {
         let mut change = LeaderChange {
             from: Some(from.clone()),
             to: to.cloned(),
-            cause: Some(cause.text(from, outage == Outage::Restore)),
+            cause: Some(cause.text(from, to, outage == Outage::Restore)),
             is_planned: cause.is_planned(),
             noticed,
             acquired: successor.map(|it| it.0),
