@@ -1,6 +1,7 @@
 //! Compares each outage that `why` reports with the one that the clients have seen.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
@@ -11,6 +12,8 @@ use crate::{clock, log};
 
 /// Maximum difference from the clients' outage, unless `why` calls its figure uncertain.
 const MARGIN_SECONDS: f64 = 2.0;
+/// Maximum time from a change of leader until a journal has it: the longest fault, and the start of an agent.
+const LATE_SECONDS: u64 = 70;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explanations {
@@ -19,17 +22,47 @@ pub(crate) struct Explanations {
     rough_estimates: usize,
 }
 
-/// Returns the output of `why` for the time between two commits.
+/// Returns the output of `why` for the time between two commits. If no member could record their change of leader, `why` has it
+/// later, as an estimate.
 pub(crate) async fn explain(
     cluster: &TestCluster,
     last: &Acknowledged,
     next: &Acknowledged,
 ) -> Result<String> {
-    let [since, until] =
-        [last.sent, next.at].map(|it| (Timestamp::now() - it.elapsed()).to_string());
-    cluster
-        .control_ok(&["why", "--since", &since, "--until", &until])
-        .await
+    let [since, end] = [last.sent, next.at].map(|it| Timestamp::now() - it.elapsed());
+    let ask = async |late| {
+        let (since, until) = (
+            since.to_string(),
+            (end + Duration::from_secs(late)).to_string(),
+        );
+        cluster
+            .control_ok(&["why", "--since", &since, "--until", &until])
+            .await
+    };
+    let output = ask(0).await?;
+    if last.port == next.port || why::answer(&output, "When").is_ok() {
+        return Ok(output);
+    }
+    let [from, to] = [last, next].map(|it| name(cluster, it).unwrap_or_default());
+    for late in (5..=LATE_SECONDS).step_by(5) {
+        let later = ask(late).await?;
+        let has =
+            |question, text: &str| why::answer(&later, question).is_ok_and(|it| it.contains(text));
+        if has("When", &format!("from {from} to {to}")) && has("How long", "An estimate") {
+            return Ok(later);
+        }
+    }
+    Ok(output)
+}
+
+/// Returns the member that has acknowledged the commit.
+pub(crate) fn name<'a>(cluster: &'a TestCluster, commit: &Acknowledged) -> Option<&'a str> {
+    let mut agents = cluster.agents.iter();
+    Some(
+        &agents
+            .find(|it| i32::from(it.postgres_port) == commit.port)?
+            .name,
+    )
 }
 
 impl Explanations {

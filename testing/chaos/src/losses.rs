@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::ledger::{Acknowledged, Entry};
 use primacy_testkit::{Ledger, TestCluster, why};
 
-use crate::explanations::explain;
+use crate::explanations::{explain, name};
 use crate::inject::{Record, Switchover};
 use crate::schedule::Kind;
 use crate::{clock, log};
@@ -91,13 +91,4 @@ fn reports(output: &str, former: &str, rows: usize) -> bool {
                 .and_then(|it| it.split(' ').next()?.parse().ok());
             count.is_none_or(|count: usize| count >= rows)
         })
-}
-
-fn name<'a>(cluster: &'a TestCluster, commit: &Acknowledged) -> Option<&'a str> {
-    let mut agents = cluster.agents.iter();
-    Some(
-        &agents
-            .find(|it| i32::from(it.postgres_port) == commit.port)?
-            .name,
-    )
 }
