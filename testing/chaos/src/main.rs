@@ -53,6 +53,9 @@ struct Options {
     /// No round starts after this time; 0 runs one round
     #[arg(long, default_value_t = 10)]
     minutes: u64,
+    /// End each round after this burst, to repeat an early failure quickly
+    #[arg(long)]
+    last_burst: Option<usize>,
     /// The value of synchronous_mode
     #[arg(long)]
     mode: Option<Mode>,
@@ -127,6 +130,7 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
         })
         .collect();
     schedule.push(loss(&mut dice, ttl));
+    schedule.truncate(options.last_burst.unwrap_or(usize::MAX));
     // The logs and the configuration must survive the faults of the disks.
     for agent in &cluster.agents {
         std::fs::File::open(&agent.config)?.sync_all()?;
