@@ -17,7 +17,27 @@ use crate::Options;
 #[derive(Clone, Copy, PartialEq)]
 struct Row(&'static str, Hardship, Event);
 
-const ROWS: [Row; 10] = [
+const ROWS: [Row; 14] = [
+    Row(
+        "asynchronous, quiet, switchover",
+        Hardship::None,
+        Event::Switchover,
+    ),
+    Row(
+        "asynchronous, blocked standby, switchover",
+        Hardship::BlockedReplay,
+        Event::Switchover,
+    ),
+    Row(
+        "asynchronous, delayed standby, switchover",
+        Hardship::DelayedReplay,
+        Event::Switchover,
+    ),
+    Row(
+        "asynchronous, growing backlog, switchover",
+        Hardship::GrowingBacklog,
+        Event::Switchover,
+    ),
     Row(
         "subscriber, leader cut off for 8 s",
         Hardship::Subscription,
@@ -89,8 +109,8 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
         "--only and --faults select no run"
     );
     println!(
-        "| situation | | write outage, s | forecast, s | lost rows | needless failovers or restarts | all stream again, s |\n\
-         |---|---|---:|---:|---:|---:|---:|"
+        "| situation | | write outage, s | event, s | forecast, s | lost rows | needless failovers or restarts | all stream again, s |\n\
+         |---|---|---:|---:|---:|---:|---:|---:|"
     );
     let mut failed = 0;
     for (jobs, clusters) in [(light, options.parallel.max(1)), (alone, 1)] {
@@ -103,20 +123,22 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
             match result {
                 Ok(Figures {
                     outage,
+                    duration,
                     forecast,
                     lost,
                     needless,
                     recovery,
                 }) => {
                     let forecast = forecast.map(|it| it.to_string()).unwrap_or_default();
+                    let duration = duration.as_secs_f64();
                     let (outage, recovery) = (outage.as_secs_f64(), recovery.as_secs_f64());
                     println!(
-                        "| {name} | {outage:.1} | {forecast} | {lost} | {needless} | {recovery:.0} |"
+                        "| {name} | {outage:.2} | {duration:.2} | {forecast} | {lost} | {needless} | {recovery:.0} |"
                     );
                 }
                 Err(error) => {
                     eprintln!("{name}: {error:#}");
-                    println!("| {name} | failed | | | | |");
+                    println!("| {name} | failed | | | | | |");
                     failed += 1;
                 }
             }

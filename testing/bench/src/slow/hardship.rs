@@ -10,7 +10,7 @@ use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Disk, Implementation, Pid, Signal, TestCluster, processes, sql, wait_until};
 use tokio::process::{Child, Command};
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{interval, sleep};
 
 use crate::busy;
 
@@ -20,10 +20,20 @@ const SLOW_RATE: u32 = 2_000_000;
 const ENDURANCE_DELAY: Duration = Duration::from_secs(30);
 /// Time between a change and the event, in which an operator would hardly notice the change.
 const SHORT_DELAY: Duration = Duration::from_secs(5);
+/// Time in which each member publishes its state: a little more than `loop_wait`.
+const PUBLICATION_DELAY: Duration = Duration::from_secs(12);
+/// Time for which a report continues after the event is due. It is longer than a leader's wait for replay.
+const REPORT_DELAY: Duration = Duration::from_secs(60);
 const HEAVY_QUERY: &str = "SELECT count(md5(i::text)) FROM (SELECT generate_series(1, 300000) i) s";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Hardship {
+    None,
+    /// A query blocks the replay of one standby.
+    BlockedReplay,
+    DelayedReplay,
+    /// Both standbys replay more slowly than the primary writes.
+    GrowingBacklog,
     Subscription,
     ReplayLag,
     LostReplica,
@@ -38,16 +48,18 @@ pub(super) enum Hardship {
 #[derive(Clone, Copy)]
 pub(super) struct Roles {
     pub(super) leader: usize,
+    /// In asynchronous mode, the first standby.
     synchronous: usize,
     pub(super) replica: usize,
 }
 
 impl Roles {
     pub(super) async fn of(cluster: &TestCluster) -> Result<Self> {
-        let (leader, synchronous) = (
-            cluster.leader().await?,
-            cluster.synchronous_standby().await?,
-        );
+        let leader = cluster.leader().await?;
+        let synchronous = match cluster.synchronous {
+            true => cluster.synchronous_standby().await?,
+            false => cluster.others(leader)[0],
+        };
         Ok(Roles {
             leader,
             synchronous,
@@ -61,6 +73,9 @@ pub(super) enum Burden {
     None,
     Queries(Child),
     Link(usize),
+    Delay(usize),
+    Session(JoinHandle<Result<()>>),
+    All(Vec<Burden>),
     /// A task that runs until the pointer is dropped.
     Brake(Arc<()>, JoinHandle<Result<()>>),
 }
@@ -81,6 +96,13 @@ impl Burden {
     pub(super) async fn end(self, cluster: &TestCluster) -> Result<()> {
         match self {
             Burden::None => {}
+            Burden::Delay(member) => delay_replay(cluster, member, "0").await?,
+            Burden::Session(task) => task.abort(),
+            Burden::All(burdens) => {
+                for burden in burdens {
+                    Box::pin(burden.end(cluster)).await?;
+                }
+            }
             Burden::Queries(mut pgbench) => pgbench.kill().await?,
             Burden::Link(member) => cluster.network()?.limit_rate(member, None)?,
             Burden::Brake(owner, task) => {
@@ -93,6 +115,16 @@ impl Burden {
 }
 
 impl Hardship {
+    pub(super) fn is_asynchronous(self) -> bool {
+        matches!(
+            self,
+            Hardship::None
+                | Hardship::BlockedReplay
+                | Hardship::DelayedReplay
+                | Hardship::GrowingBacklog
+        )
+    }
+
     /// Returns when the event is due.
     pub(super) async fn begin(
         self,
@@ -104,8 +136,27 @@ impl Hardship {
             cluster.network()?,
             cluster.agents[roles.leader].postgres_port,
         );
+        let standby = &cluster.agents[roles.synchronous];
         let (burden, delay) = match self {
-            Hardship::Subscription => (Burden::None, SHORT_DELAY),
+            Hardship::BlockedReplay => {
+                let burden = block_replay(cluster, primary, standby.postgres_port).await?;
+                write_wal(primary, 10).await?;
+                (burden, PUBLICATION_DELAY)
+            }
+            Hardship::DelayedReplay => {
+                delay_replay(cluster, roles.synchronous, "1h").await?;
+                write_wal(primary, 10).await?;
+                (Burden::Delay(roles.synchronous), PUBLICATION_DELAY)
+            }
+            Hardship::GrowingBacklog => {
+                let burdens = vec![
+                    slow_replay(standby.postgres_port).await?,
+                    slow_replay(cluster.agents[roles.replica].postgres_port).await?,
+                    Burden::Session(tokio::spawn(bulk_load(primary))),
+                ];
+                (Burden::All(burdens), PUBLICATION_DELAY)
+            }
+            Hardship::None | Hardship::Subscription => (Burden::None, SHORT_DELAY),
             Hardship::ReplayLag => {
                 let burden = slow_replay(cluster.agents[roles.synchronous].postgres_port).await?;
                 write_wal(primary, 120).await?;
@@ -169,6 +220,57 @@ async fn write_wal(port: u16, megabytes: u32) -> Result<()> {
         "SELECT count(pg_logical_emit_message(true, '', repeat('x', 100000))) FROM generate_series(1, {megabytes} * 10)"
     );
     sql::execute(port, &statement).await
+}
+
+/// Writes 5 MB/s until the primary stops, in pieces far below `maximum_lag_on_failover`.
+async fn bulk_load(port: u16) -> Result<()> {
+    let session = sql::connect(port, "bulk").await?;
+    let mut ticks = interval(Duration::from_millis(20));
+    loop {
+        ticks.tick().await;
+        session
+            .batch_execute("SELECT pg_logical_emit_message(true, '', repeat('x', 100000))")
+            .await?;
+    }
+}
+
+/// Drops a table that a transaction on the standby has read.
+async fn block_replay(cluster: &TestCluster, primary: u16, standby: u16) -> Result<Burden> {
+    sql::execute(primary, "CREATE TABLE report ()").await?;
+    let session = wait_until("the table", cluster.timing.recovery(), async || {
+        let session = sql::connect(standby, "report").await?;
+        session.batch_execute("BEGIN; TABLE report").await?;
+        Ok(session)
+    })
+    .await?;
+    sql::execute(primary, "DROP TABLE report").await?;
+    Ok(Burden::Session(tokio::spawn(async move {
+        // A promotion may wait for the transaction, so it must end by itself.
+        sleep(PUBLICATION_DELAY + REPORT_DELAY).await;
+        Ok(session.batch_execute("COMMIT").await?)
+    })))
+}
+
+/// Sets `recovery_min_apply_delay` in the member's file, and waits until it is in effect.
+async fn delay_replay(cluster: &TestCluster, member: usize, delay: &str) -> Result<()> {
+    let agent = &cluster.agents[member];
+    let text = std::fs::read_to_string(&agent.config)?;
+    let text: String = text
+        .split_inclusive('\n')
+        .filter(|it| !it.contains("recovery_conf"))
+        .collect();
+    let section =
+        format!("\npostgresql:\n  recovery_conf: {{recovery_min_apply_delay: '{delay}'}}\n");
+    std::fs::write(&agent.config, text.replace("\npostgresql:\n", &section))?;
+    processes::signal(agent.pid().context("the agent has ended")?, Signal::SIGHUP);
+    let query = format!(
+        "SELECT 'set' WHERE current_setting('recovery_min_apply_delay') = '{delay}' OR NOT pg_is_in_recovery()"
+    );
+    wait_until("the delay", cluster.timing.recovery(), || {
+        sql::text(agent.postgres_port, &query)
+    })
+    .await
+    .map(drop)
 }
 
 /// Suspends the startup process whenever it has read more than its share, as a cold disk would.

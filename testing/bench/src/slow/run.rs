@@ -38,6 +38,8 @@ pub(super) enum Event {
 
 pub(super) struct Figures {
     pub(super) outage: Duration,
+    /// Time that the event took. A switchover ends when its command has returned, and the successor is the primary.
+    pub(super) duration: Duration,
     /// The seconds that `check` has predicted just before the event.
     pub(super) forecast: Option<u64>,
     pub(super) lost: usize,
@@ -73,9 +75,13 @@ pub(super) async fn measure(
 
     let burden = hardship.begin(&cluster, roles, implementation).await?;
     let forecast = match implementation {
-        Implementation::Primacy => forecast(&cluster, event).await?,
-        Implementation::Patroni => None,
+        // The backlog would grow during `check`, and only for Primacy.
+        Implementation::Primacy if hardship != Hardship::GrowingBacklog => {
+            forecast(&cluster, event).await?
+        }
+        _ => None,
     };
+    let began = Instant::now();
     match event {
         Event::Cut(time) => {
             let end = sleep(time);
@@ -107,6 +113,7 @@ pub(super) async fn measure(
             cluster.start_all()?;
         }
     }
+    let duration = began.elapsed();
     wait_commit(&writers).await?;
     burden.end(&cluster).await?;
 
@@ -127,6 +134,7 @@ pub(super) async fn measure(
     cluster.pass();
     Ok(Figures {
         outage: ledger.longest_outage(),
+        duration,
         forecast,
         lost,
         needless: promotions
@@ -166,8 +174,15 @@ async fn start(
     ) {
         builder = builder.ext4_disks(600);
     }
+    if hardship == Hardship::BlockedReplay {
+        builder = builder.merge_dynamic(
+            "postgresql",
+            &json!({"parameters": {"max_standby_streaming_delay": -1}}),
+        );
+    }
     let builder = builder
         .patroni(if is_primacy { &[] } else { &[0, 1, 2] })
+        .dynamic("synchronous_mode", json!(!hardship.is_asynchronous()))
         .dynamic("ttl", json!(ttl))
         .dynamic("loop_wait", json!(loop_wait))
         .dynamic("retry_timeout", json!(retry_timeout))
@@ -192,7 +207,7 @@ async fn start(
     cluster.create_ledger(cluster.wait_healthy().await?).await?;
     let fast_failover = Instant::now() + cluster.timing.ttl;
     busy::initialize(&cluster, SCALE).await?;
-    if is_primacy {
+    if is_primacy && cluster.synchronous {
         sleep_until(fast_failover).await;
     }
     Ok(cluster)
