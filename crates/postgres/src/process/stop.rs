@@ -8,7 +8,7 @@
 //! | client backends, the shutdown checkpoint | after the request's timeout, or when they stand still ([`hang`]). The HA loop cancels a demotion if the postmaster hangs |
 //! | logical consumers, before that checkpoint | after [`CONSUMER_TIMEOUT`]: their walsenders are terminated |
 //! | a physical consumer that does not read | within a second if no successor depends on it ([`walsenders`]), or if its host was lost before the stop. In a switchover, after 5 s. Otherwise after PostgreSQL's `wal_sender_timeout` |
-//! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
+//! | the archiver and physical consumers, after that checkpoint | after [`STALL_TIMEOUT`] without progress, or [`HANDOVER_STALL_TIMEOUT`], by an immediate shutdown. The fence ends it earlier if the leader lock was released and its lease expires |
 //! | an immediate shutdown | after [`IMMEDIATE_TIMEOUT`], by SIGKILL |
 //! | a killed postmaster | after [`KILL_TIMEOUT`], with an error |
 
@@ -49,6 +49,8 @@ const CONSUMER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time without progress after the shutdown checkpoint. It is the default of `wal_sender_timeout`, so a standby that PostgreSQL
 /// would wait for gets the end of the WAL.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same in a switchover. After a handover, the fence leaves the archiver about as long with the default timings.
+const HANDOVER_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two looks at the processes that delay a shutdown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for an immediate shutdown. On a healthy host, the postmaster kills its remaining children after 5 s.
@@ -249,7 +251,7 @@ impl Server {
                 checkpoint.is_overdue.store(false, Ordering::Relaxed);
             };
             tokio::select! {
-                () = written => self.until_stalled(identity).await,
+                () = written => self.until_stalled(identity, policy).await,
                 () = watch.until_shutdown_hangs() => return Some(HUNG_IMMEDIATE_TIMEOUT),
             }
             request.timeout
@@ -308,23 +310,35 @@ impl Server {
     }
 
     /// Returns when the remaining processes make no progress. Their titles name the file that they archive or the WAL that they have sent.
-    async fn until_stalled(&self, identity: PostmasterIdentity) {
+    async fn until_stalled(&self, identity: PostmasterIdentity, policy: &StopPolicy) {
+        // Each refused login is a process too. After a failed handover, writes would wait for the archiver's whole backlog.
+        let (timeout, kinds) = match policy.is_verified {
+            true => (HANDOVER_STALL_TIMEOUT, &["walsender"][..]),
+            false => (STALL_TIMEOUT, &["walsender", "archiver"][..]),
+        };
         let titles = || -> Vec<String> {
             let children = postmaster::children(identity.pid, &self.settings());
             children.into_iter().map(|(_, title)| title).collect()
         };
-        let (mut seen, mut since) = (titles(), Instant::now());
-        while since.elapsed() < STALL_TIMEOUT {
+        let progress = || {
+            Vec::from_iter(
+                titles()
+                    .into_iter()
+                    .filter(|title| kinds.iter().any(|it| title.starts_with(it))),
+            )
+        };
+        let (mut seen, mut since) = (progress(), Instant::now());
+        while since.elapsed() < timeout {
             sleep(PROGRESS_INTERVAL).await;
-            let current = titles();
+            let current = progress();
             if current != seen {
                 (seen, since) = (current, Instant::now());
             }
         }
         tracing::warn!(
             "PostgreSQL has written its shutdown checkpoint, and has waited {} s for these processes: {}",
-            STALL_TIMEOUT.as_secs(),
-            seen.join(", ")
+            timeout.as_secs(),
+            titles().join(", ")
         );
     }
 
