@@ -24,6 +24,8 @@ use crate::time::Moment;
 /// Maximum time after the stop for the last WAL to pass through a cascade. It allows for one lost request. No member accepts writes
 /// meanwhile.
 const LAST_WAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after the checkpoint from which another member may replace an unnamed successor. One request to a lost host takes as long.
+const SUBSTITUTE_DELAY: Duration = Duration::from_secs(2);
 /// Time between two requests for the successor's position.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -95,9 +97,10 @@ impl Handover {
             candidate: Some(successor.clone()),
             ..request.clone()
         };
-        let is_overdue =
-            |since: Option<Moment>| since.is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT);
-        let may_substitute = request.candidate.is_none() && is_overdue(self.checkpoint_at);
+        let may_substitute = request.candidate.is_none()
+            && self
+                .checkpoint_at
+                .is_some_and(|at| s.now.since(at) >= SUBSTITUTE_DELAY);
         let needed = |NeedsPeerReports(mut members)| {
             members.retain(|name, _| may_substitute || name == successor);
             NeedsPeerReports(members)
@@ -117,7 +120,10 @@ impl Handover {
                 text,
             ))));
         }
-        if is_overdue(self.stopped_at) {
+        if self
+            .stopped_at
+            .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT)
+        {
             let text = format!("{successor} has not confirmed the shutdown checkpoint");
             return Ok(Some(give_up(s, request, &text, why)));
         }

@@ -79,8 +79,8 @@ fn another_member_with_the_checkpoint_replaces_a_successor_that_no_operator_has_
     let lost = |seconds_ago| {
         stopped(seconds_ago, Some(END), None).peers(&[("pg2", None), ("pg3", Some(END.0))])
     };
-    assert!(matches!(lost(2).step(), Step::WaitUntil(_)));
-    assert_eq!(written(lost(3).step()).candidate, Some("pg3".into()));
+    assert!(matches!(lost(1).step(), Step::WaitUntil(_)));
+    assert_eq!(written(lost(2).step()).candidate, Some("pg3".into()));
     assert_eq!(lost(3).failover(Some("pg1"), Some("pg2")).step(), CLEARED);
 }
 
