@@ -12,6 +12,7 @@ use crate::eligibility::excess_lag;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
+use crate::switchover::handover;
 use crate::{replay, zones};
 
 pub(super) fn compare_with_peers(
@@ -70,6 +71,13 @@ pub(super) fn compare_with_peers(
                          the lock",
                         theirs.compared_with(mine)
                     ),
+                );
+                return Ok(false);
+            }
+            if handover::is_returning(s, cluster, name, mine.position) {
+                why.record(
+                    Rule::SwitchoverPosition,
+                    format!("{name} was the last primary, has more WAL, and is starting"),
                 );
                 return Ok(false);
             }

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, FailoverRequest, Lsn, Member, MemberName};
+use primacy_model::{Cluster, FailoverRequest, Lsn, Member, MemberName, State};
 
 use super::candidates::possible_for;
 use super::{lies_ahead, successor};
@@ -26,6 +26,8 @@ use crate::time::Moment;
 const LAST_WAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after the checkpoint from which another member may replace an unnamed successor. One request to a lost host takes as long.
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time for a former leader to start after a clean shutdown, while no member leads.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two requests for the successor's position.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -183,4 +185,36 @@ pub(crate) fn awaits_former_leader(
         );
     }
     waits
+}
+
+/// Returns whether the race must wait for `name`, which reports no position yet: it was the last primary, its successor has given up the
+/// lock without a promotion, and this member lacks some of its WAL. The successor's lock has removed the request by then.
+pub(crate) fn is_returning(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    name: &MemberName,
+    own: Lsn,
+) -> bool {
+    let was_primary = cluster
+        .status
+        .flushed
+        .as_ref()
+        .is_some_and(|it| it.primary == *name);
+    let had_successor = s.last_healthy.is_some_and(|it| !it.is_led_by(name));
+    let state = cluster.member(name).and_then(|it| it.data.state);
+    let starts = matches!(
+        state,
+        Some(State::Stopping | State::Stopped | State::Starting)
+    );
+    let is_recent = s
+        .memory
+        .race
+        .unlocked_since
+        .is_none_or(|at| s.now.since(at) < RETURN_TIMEOUT);
+    was_primary
+        && had_successor
+        && starts
+        && is_recent
+        && own < cluster.status.optime
+        && !s.sync_is_active(cluster)
 }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use primacy_model::{ControlState, FailoverRequest, Lsn, Role, State, Version};
+use primacy_model::{
+    ControlState, FailoverRequest, FlushedWal, Lsn, Role, State, Timeline, Version,
+};
 
 use super::{CLEARED, HERE};
 use crate::leader::state::Demotion;
-use crate::tests::world::{NOW, World, leader};
+use crate::tests::world::{NOW, World, leader, system};
 use crate::{DemotionMode, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
 
 const END: Lsn = Lsn(HERE + 800);
@@ -159,5 +161,31 @@ fn only_an_older_leader_hands_over_without_a_position() {
             let world = racing("pg2", Some(release), None).with(|w| w.global.pause = is_paused);
             assert_eq!(world.step(), CLEARED);
         }
+    }
+}
+
+#[test]
+fn a_lagging_standby_waits_for_the_former_leader_if_the_successor_gives_up() {
+    for (last_holder, end, seconds, waits) in [
+        ("pg2", END, 9, true),
+        ("pg2", END, 10, false),
+        ("pg2", Lsn(HERE), 0, false),
+        ("pg1", END, 0, false),
+    ] {
+        let world = racing("pg3", None, None).with(|w| {
+            w.cluster.failover = None;
+            w.cluster.members[0].data.state = Some(State::Starting);
+            w.cluster.status.optime = end;
+            w.cluster.status.flushed = Some(FlushedWal {
+                system: system(),
+                primary: "pg1".into(),
+                timeline: Timeline(1),
+                followers: [].into(),
+                members: [].into(),
+            });
+            w.last_healthy.as_mut().unwrap().leader = Some(leader(last_holder));
+            w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(seconds));
+        });
+        assert_eq!(acquires(&world), !waits, "{last_holder} {end} {seconds}");
     }
 }
