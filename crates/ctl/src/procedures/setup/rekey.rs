@@ -250,15 +250,18 @@ pub(super) async fn require_pause(context: &mut Context, layout: &Layout) -> Res
     }
     layout.load(context)?;
     let member = LocalMember::of(context)?;
+    // Not part of the wait: a primary that loses its lease stops for a moment, and then starts again.
+    if !member.pg_ctl(&["status"]).await? {
+        return Ok(());
+    }
     Progress::of(context)
         .wait(Some(PAUSE_TIMEOUT), async || {
             let is_paused = cached_settings(member.data_dir())
                 .get("pause")
                 .and_then(primacy_config::scalar::parse_bool)
                 == Some(true);
-            let is_harmless = is_paused || !member.pg_ctl(&["status"]).await?;
             Ok(Probe::ready_if(
-                is_harmless,
+                is_paused,
                 "this member is not paused. Run `primacy pause --wait`. If the certificates have expired, stop all members instead, the leader last",
             ))
         })
