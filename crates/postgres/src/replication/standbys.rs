@@ -9,7 +9,7 @@ use crate::{Error, Server};
 /// Retransmissions in a row after which a connection counts as broken. They take at least 1.4 s.
 const MAX_RETRANSMISSIONS: u32 = 3;
 
-/// A column with the process ids of the walsenders that were told to exit, and that block on their last message.
+/// A column with the process ids of the walsenders that were signaled to exit, and that block on their last message.
 ///
 /// Such a walsender reads no new settings, and ignores `wal_sender_timeout`. The checkpointer signals only once for a slot beyond
 /// `max_slot_wal_keep_size`, and then waits. Meanwhile it frees no commit from an earlier `synchronous_standby_names`.
