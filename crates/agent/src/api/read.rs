@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::answer::{Answer, ErrorPage, JSON};
 use super::made::ResponseCache;
 use super::route::Query;
-use super::status::Status;
+use super::status::{Status, may_respond};
 use super::{Api, health, metrics};
 use crate::journal::JournalQuery;
 use crate::published::StatusSnapshot;
@@ -219,7 +219,9 @@ impl Api {
     async fn recent_observation(&self, max_age: Duration, timeout: Duration) -> ObservedStatus {
         let published = self.published();
         let age = published.observed_at.elapsed();
-        if age >= max_age {
+        // An observation from before the end of a start says nothing about a server that now responds.
+        let may_have_started = published.observation.wal.is_none() && may_respond(published.state);
+        if age >= max_age || may_have_started {
             return self.observe(timeout).await;
         }
         if age >= max_age / 2 {

@@ -51,13 +51,9 @@ impl<'a> Status<'a> {
         log: QueueStatus,
         now: Instant,
     ) -> Self {
-        let asked = matches!(
-            published.state,
-            State::Running | State::Restarting | State::Starting
-        );
         let probes = fresh.unwrap_or(&published.observation).probes;
         let wal = fresh
-            .filter(|_| asked)
+            .filter(|_| may_respond(published.state))
             .and_then(|observation| observation.wal.as_ref())
             // A hung replica cannot be promoted, so it must not appear to be a candidate.
             .filter(|wal| wal.is_primary() || probes.is_answered());
@@ -216,6 +212,11 @@ impl<'a> Status<'a> {
             .as_ref()
             .map(|identifier| identifier.as_str())
     }
+}
+
+/// Returns whether the status of a member in this state includes PostgreSQL's response.
+pub(super) fn may_respond(state: State) -> bool {
+    matches!(state, State::Running | State::Restarting | State::Starting)
 }
 
 /// Returns whether PostgreSQL accepts writes. A status query without a response does not disqualify a running primary: it

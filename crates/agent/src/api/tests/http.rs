@@ -705,6 +705,29 @@ async fn a_member_that_asks_has_the_server_looked_at() {
     assert!(answer.contains(new), "{answer}");
 }
 
+#[tokio::test]
+async fn a_health_check_does_not_reuse_an_observation_from_before_the_start() {
+    let starting = primary().with(|published| {
+        published.observed_at = Instant::now() + Duration::from_secs(3600);
+        Arc::make_mut(&mut published.observation).wal = None;
+    });
+    let (_publish, published) = watch::channel(Arc::new(starting));
+    let (requests, mut asked) = mpsc::channel(8);
+    let store = ClusterStore::new(MemoryStore::new(), "service", "demo");
+    let peers = HttpClient::new(ClientOptions::default());
+    let (limits, log) = (TimingLimits::PATRONI, LogQueue::default());
+    let api = Api::new(published, requests, store, limits, peers, log);
+    let server = ApiServer::start(api, &section()).await.unwrap();
+    tokio::spawn(async move {
+        while let Some(Request::Observe { reply }) = asked.recv().await {
+            let _ = reply.send(primary().observation);
+        }
+    });
+    let answer = raw(server.local_address().unwrap(), "GET / HTTP/1.0\r\n\r\n").await;
+    assert!(answer.contains(r#""state": "running""#), "{answer}");
+    assert!(answer.contains(r#""timeline": "#), "{answer}");
+}
+
 /// A read by the API also updates `dcs_last_seen`, and is reported once.
 #[tokio::test]
 async fn a_read_by_the_api_is_passed_to_the_loop() {
