@@ -37,6 +37,8 @@ pub(super) fn restarts(leader: &MemberName, records: &[JournalRecord]) -> Vec<Le
             (_, Some(change)) if change.is_planned && cites(record, Rule::SwitchoverInvalid) => {
                 Some(LeaderChange {
                     cause: Some("a switchover failed".into()),
+                    // Commits may have waited for the lost successor before the stop.
+                    doubt: Some(Doubt::Start),
                     ..change
                 })
             }

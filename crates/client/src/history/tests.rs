@@ -361,6 +361,7 @@ fn a_failed_switchover_does_not_explain_a_later_failover() {
         "27000|b|a|stream-ended",
     ];
     let (changes, _) = explain_takeover(&lines, 27);
+    assert_eq!(changes[0].doubt, Some(super::doubts::Doubt::Start));
     let expected = [
         "a accepted no writes for 2.9 s and kept the lock, because a switchover failed.",
         "b took over from a in 3.0 s, because a stopped or could not be reached.",
