@@ -126,7 +126,7 @@ impl Server {
             Process::Running(identity) => identity,
             Process::Dying(identity) => {
                 return Err(Error::NotPossible(format!(
-                    "postmaster {} was killed but is blocked on disk I/O",
+                    "postmaster {} was killed, and has not exited yet",
                     identity.pid
                 )));
             }
