@@ -1,5 +1,5 @@
 #!/bin/bash
-# Creates a Debian 12 or 11 root file system with PostgreSQL and systemd, for package tests:
+# Creates a Debian 11, 12, or 13 root file system with PostgreSQL and systemd, for package tests:
 #
 #     scripts/debian-root.sh [RELEASE [DIRECTORY]]
 #
@@ -11,7 +11,8 @@ root=${2:-/var/tmp/primacy-test-debian-$release}
 case $release in
     11) suite=bullseye major=13 ;;
     12) suite=bookworm major=15 ;;
-    *) echo "the release must be 11 or 12, not $release" >&2; exit 1 ;;
+    13) suite=trixie major=17 ;;
+    *) echo "the release must be 11, 12, or 13, not $release" >&2; exit 1 ;;
 esac
 if [[ -e $root.complete ]]; then
     echo "$root"

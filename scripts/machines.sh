@@ -1,7 +1,11 @@
 # shellcheck shell=bash
-# Functions for the tests of the package, which run isolated machines with Debian 12. The machines end with the script that reads this file.
+# Functions for the tests of the package, which run isolated machines with Debian 12, or with the release in $DEBIAN.
+# The machines end with the script that reads this file.
 
-base=$(scripts/debian-root.sh)
+base=$(scripts/debian-root.sh "${DEBIAN:-12}")
+# The version of PostgreSQL. Commands of `inside` can read it too.
+major=$(basename "$base"/usr/lib/postgresql/*)
+export major
 
 cgroups=$(awk '$3 == "cgroup2" { print $2; exit }' /proc/mounts)
 work=$(mktemp -d)

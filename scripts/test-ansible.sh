@@ -21,8 +21,8 @@ prepare_image() {
     chroot "$root" env -u TMPDIR DEBIAN_FRONTEND=noninteractive sh -ec '
         apt-get update
         apt-get install -y --no-install-recommends openssh-server python3-apt xz-utils
-        apt-get purge -y postgresql-15
-        apt-get install -y --no-install-recommends --download-only postgresql-15 pgbackrest
+        apt-get purge -y postgresql-'"$major"'
+        apt-get install -y --no-install-recommends --download-only postgresql-'"$major"' pgbackrest
         rm /usr/sbin/policy-rc.d /etc/postgresql-common/createcluster.d/primacy.conf
         touch /var/lib/apt/lists
         install -d -o postgres -g postgres /srv/backups' > "$work/log" 2>&1 || fail "$(tail "$work/log")"

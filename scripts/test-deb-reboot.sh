@@ -10,7 +10,7 @@ package=$(realpath "${1:?which package?}")
 # shellcheck source=scripts/machines.sh
 . scripts/machines.sh
 export ADDRESSES=''
-hosts=(pg1 pg2 pg3) data=/var/lib/postgresql/15/main etc=/etc/postgresql/15/main rows=0
+hosts=(pg1 pg2 pg3) data=/var/lib/postgresql/$major/main etc=/etc/postgresql/$major/main rows=0
 
 query() {
     on "$1" timeout 20 setpriv --reuid postgres psql -h /run/postgresql -U postgres -XAtqc "$2"
@@ -51,18 +51,18 @@ check_names() {
     [[ $(on pg1 primacy check) == *"$1"* ]]
 }
 
-say "three hosts with Debian's 15/main: a primary, its standby, and an unused server"
+say "three hosts with Debian's $major/main: a primary, its standby, and an unused server"
 start_network
 for host in "${hosts[@]}"; do
     power_on "$host" "1${host#pg}"
     install -m 644 "$package" "$root/primacy.deb"
     inside sh -ec "dpkg --force-unsafe-io -i /primacy.deb
-        pg_createcluster 15 main --locale C.UTF-8 -o 'listen_addresses=*' -- --no-sync
+        pg_createcluster $major main --locale C.UTF-8 -o 'listen_addresses=*' -- --no-sync
         echo 'host replication postgres 10.0.0.12/32 trust' >> $etc/pg_hba.conf" > /dev/null
 done
-on pg1 systemctl start postgresql@15-main
+on pg1 systemctl start "postgresql@$major-main"
 query pg1 'CREATE TABLE ledger (id int)'
-on pg2 sh -ec "rm -r $data; runuser -u postgres -- pg_basebackup -h 10.0.0.11 -D $data -R -c fast --no-sync; systemctl start postgresql@15-main"
+on pg2 sh -ec "rm -r $data; runuser -u postgres -- pg_basebackup -h 10.0.0.11 -D $data -R -c fast --no-sync; systemctl start postgresql@$major-main"
 on pg3 mv "$data" "$data.old"
 
 say "the primary is adopted, and the others join"
@@ -87,8 +87,8 @@ say "Debian's service is enabled again on the leader $leader, and starts the dat
 first=$leader
 on "$first" primacy edit-config -q --force -s ttl=120 -s primary_silence_timeout=0
 inside sh -ec "echo auto > $etc/start.conf; mv $etc/pg_ctl.conf.before-primacy $etc/pg_ctl.conf
-    rm /etc/systemd/system/postgresql@15-main.service.d/primacy.conf; systemctl disable primacy"
-wait_for 60 "check to name the service" check_names postgresql@15-main.service
+    rm /etc/systemd/system/postgresql@$major-main.service.d/primacy.conf; systemctl disable primacy"
+wait_for 60 "check to name the service" check_names "postgresql@$major-main.service"
 wait_for 30 "the agent to have the settings" on "$first" grep -q primary_silence_timeout "$data/patroni.dynamic.json"
 # The manual's lines for sudo.
 mkdir "$root/etc/systemd/system/primacy.service.d"

@@ -7,6 +7,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 package=$(realpath "${1:?which package?}")
+# The test compares our scripts with those of Patroni's package in this release.
+DEBIAN=12
 # shellcheck source=scripts/machines.sh
 . scripts/machines.sh
 export ADDRESSES='' DEBIAN_FRONTEND=noninteractive

@@ -1,7 +1,7 @@
 ---
 # automation.md in the manual describes these variables. primacy_cluster and primacy_clients have no default.
 primacy_package: ""
-primacy_postgresql_version: 15
+primacy_postgresql_version: "{{ 15 if 15 in primacy_offered_versions else primacy_offered_versions | max | default(15) }}"
 primacy_site: ""
 primacy_client_names: []
 primacy_init_options: []

@@ -9,11 +9,21 @@
         create: true
         mode: "0644"
 
+    - name: Update the lists of packages
+      ansible.builtin.apt:
+        cache_valid_time: 86400
+      changed_when: false
+
+    - name: Find the versions of PostgreSQL that apt offers
+      ansible.builtin.command: apt-cache search --names-only ^postgresql-[0-9]+$
+      register: primacy_servers
+      changed_when: false
+      check_mode: false
+
     - name: Install PostgreSQL and pgBackRest
       ansible.builtin.apt:
         name: ["postgresql-{{ primacy_postgresql_version }}", pgbackrest]
         install_recommends: false
-        cache_valid_time: 86400
 
 - name: Install Primacy from a file
   when: primacy_package | length > 0
