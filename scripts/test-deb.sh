@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs the package into an isolated Debian 12 with systemd, and runs two clusters: one of `primacy init`, and one from the samples.
+# Installs the package into an isolated Debian with systemd, and runs two clusters: one of `primacy init`, and one from the samples.
 #
 #     scripts/test-deb.sh "$(scripts/deb.sh)"
 #
@@ -77,24 +77,24 @@ inside psql -c SELECT "host=10.0.0.13 port=5000 user=app password=secret dbname=
 inside bash -ec 'systemctl stop two; systemctl disable --now primacy{,-router,-witness,-backup.timer}; rm -r /etc/primacy/* /var/lib/primacy-witness'
 
 say "a server of Debian's service is adopted, and its unit leaves the new process alone"
-inside bash -ec 'pg_createcluster 15 own --start > /dev/null
-systemctl is-active postgresql@15-own
+inside bash -ec 'pg_createcluster $major own --start > /dev/null
+systemctl is-active postgresql@$major-own
 runuser -u postgres -- psql -qc "CREATE TABLE kept AS SELECT 42"
 primacy init own --adopt --address 10.0.0.11 --force
-postmaster=$(head -n 1 /var/lib/postgresql/15/own/postmaster.pid)
+postmaster=$(head -n 1 /var/lib/postgresql/$major/own/postmaster.pid)
 grep -q primacy.service /proc/$postmaster/cgroup
-systemctl restart postgresql postgresql@15-own
-if systemctl is-active postgresql@15-own; then exit 1; fi
-[[ $(primacy query -c "TABLE kept") == *42* && $(head -n 1 /var/lib/postgresql/15/own/postmaster.pid) == "$postmaster" ]]
+systemctl restart postgresql postgresql@$major-own
+if systemctl is-active postgresql@$major-own; then exit 1; fi
+[[ $(primacy query -c "TABLE kept") == *42* && $(head -n 1 /var/lib/postgresql/$major/own/postmaster.pid) == "$postmaster" ]]
 systemctl disable --now primacy primacy-backup.timer
-pg_dropcluster 15 own
+pg_dropcluster $major own
 rm -r /etc/primacy/*'
 
 say "a cluster is started: one member by Patroni's names, one by ours"
 # member NUMBER FILE PARTNERS
 member() {
-    sed -e "s/^name: .*/name: pg$1/" -e "s/CHANGE-ME[a-z-]*/secret/" -e "s|15/demo|15/pg$1|" -e "s|postgresql/primacy|postgresql/raft$1|" \
-        -e "s/partner_addrs: .*/partner_addrs: [$3]/" -e '/partner_addrs\|host all\|host replication/!s/10\.0\.0\.11/10.0.0.1'"$1/" \
+    sed -e "s/^name: .*/name: pg$1/" -e "s/CHANGE-ME[a-z-]*/secret/" -e "s|15/demo|$major/pg$1|" -e "s|postgresql/primacy|postgresql/raft$1|" \
+        -e "s|15/bin|$major/bin|" -e "s/partner_addrs: .*/partner_addrs: [$3]/" -e '/partner_addrs\|host all\|host replication/!s/10\.0\.0\.11/10.0.0.1'"$1/" \
         -e '/listen:.*127/s/127.0.0.1/127.0.0.1'"$1/" "$root/usr/share/primacy/primacy.sample.yml" > "$root$2"
     # Two servers on one machine need separate socket directories.
     echo "  parameters: {unix_socket_directories: /var/lib/postgresql/raft$1}" >> "$root$2"
@@ -131,7 +131,7 @@ main() {
     inside systemctl show --property MainPID --value "$(unit "$1")"
 }
 postmaster() {
-    inside head -n 1 "/var/lib/postgresql/15/$1/postmaster.pid"
+    inside head -n 1 "/var/lib/postgresql/$major/$1/postmaster.pid"
 }
 wait_for 120 "the cluster to be whole" healthy
 first=$(leader)
@@ -170,7 +170,7 @@ second=$(leader)
 say "$second is stopped: the server stops cleanly, and $first leads"
 server=$(postmaster "$second")
 inside systemctl stop "$(unit "$second")"
-[[ ! -e $root/var/lib/postgresql/15/$second/postmaster.pid ]] || fail "the server outlived an orderly stop"
+[[ ! -e $root/var/lib/postgresql/$major/$second/postmaster.pid ]] || fail "the server outlived an orderly stop"
 leads() {
     [[ $(leader) == "$1" ]]
 }
@@ -183,13 +183,15 @@ inside dpkg -r primacy
 if inside ps -eo comm= | grep -xE 'postgres|primacy|patroni' > "$work/seen"; then
     fail "processes are left: $(cat "$work/seen")"
 fi
-[[ -e $root/var/lib/postgresql/15/pg1/PG_VERSION && -e $root/etc/patroni/config.yml ]] || fail "data is gone"
+[[ -e $root/var/lib/postgresql/$major/pg1/PG_VERSION && -e $root/etc/patroni/config.yml ]] || fail "data is gone"
+inside sh -ec 'dpkg -i /primacy.deb; systemctl enable primacy primacy-backup.timer; dpkg --purge primacy'
+[[ ! $(find "$root/etc/systemd/system" -type l -name 'primacy*') ]] || fail "the purge has left services enabled"
 
 say "as the first process of a container"
 inside dpkg -i /primacy.deb
 kill -KILL "$machine"
 wait "$unshare" || true
-rm -rf "$root"/var/lib/postgresql/{15/pg1,raft1}
+rm -rf "$root"/var/lib/postgresql/{$major/pg1,raft1}
 sed -i 's/partner_addrs: .*/partner_addrs: []/; s/ttl: 30/ttl: 8/; s/loop_wait: 10/loop_wait: 2/; s/retry_timeout: 10/retry_timeout: 2/' \
     "$root/etc/patroni/config.yml"
 boot setpriv --reuid postgres --regid postgres --init-groups patroni /etc/patroni/config.yml
@@ -206,5 +208,5 @@ code=0
 wait "$unshare" || code=$?
 machine=
 [[ $code == 0 ]] || fail "it ended with $code"
-[[ ! -e $root/var/lib/postgresql/15/pg1/postmaster.pid ]] || fail "the server outlived an orderly stop"
+[[ ! -e $root/var/lib/postgresql/$major/pg1/postmaster.pid ]] || fail "the server outlived an orderly stop"
 say "passed"
