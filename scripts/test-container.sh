@@ -1,7 +1,7 @@
 #!/bin/bash
-# Builds the image of packaging/Containerfile and runs a cluster of three containers from it: two agents and a witness.
+# Builds the image of packaging/Containerfile and runs the demo, and a cluster of three containers: two agents and a witness.
 #
-#     scripts/test-container.sh TOOLCHAIN REGISTRY [DIRECTORY]
+#     [DEBIAN=13] [PACKAGE=FILE] scripts/test-container.sh TOOLCHAIN REGISTRY [DIRECTORY]
 #
 # Pulls no images: it builds substitutes for the two base images from Debian packages and TOOLCHAIN (rustc's sysroot). REGISTRY holds the
 # crates from `cargo fetch`. DIRECTORY caches the images and cargo's output. Needs root.
@@ -25,9 +25,10 @@ running=/run/$(basename "$directory")
 work=$(mktemp -d)
 network=$(basename "$work")
 members=()
+podman=(podman --root "$directory/store" --runroot "$running/store" --tmpdir "$running/libpod" --storage-driver overlay
+    --cgroup-manager cgroupfs --runtime runc)
 pod() {
-    podman --root "$directory/store" --runroot "$running/store" --tmpdir "$running/libpod" --storage-driver overlay \
-        --cgroup-manager cgroupfs --runtime runc "$@" 9>&-
+    "${podman[@]}" "$@" 9>&-
 }
 clean() {
     pod rm --all --force --time 0 > /dev/null
@@ -71,11 +72,18 @@ wait_for() {
 
 # Remove the leftovers of a killed run.
 clean
-debian=$(awk '$1 == "FROM" && $2 ~ /debian/ { print $2 }' packaging/Containerfile)
+case ${DEBIAN:=12} in
+    12) suite=bookworm major=15 ;;
+    13) suite=trixie major=17 ;;
+    *) fail "DEBIAN must be 12 or 13, not $DEBIAN" ;;
+esac
+# The stand-in for Rust's image is based on this Debian, and later runs reuse it.
+[[ $DEBIAN == 12 || ${PACKAGE:-} ]] || fail "DEBIAN=$DEBIAN needs a PACKAGE"
+debian=$(awk '$1 == "FROM" && $2 ~ /debian/ { print $2 }' packaging/Containerfile | sed "s/\${DEBIAN}/$DEBIAN/")
 rust=$(awk '$1 == "FROM" && $2 ~ /rust/ { print $2 }' packaging/Containerfile)
 if ! pod image exists "$debian"; then
     say "a stand-in for $debian"
-    debootstrap --variant=minbase bookworm "$work/debian" "$(scripts/mirror.sh)" > "$work/seen" 2>&1 || {
+    debootstrap --variant=minbase "$suite" "$work/debian" "$(scripts/mirror.sh)" > "$work/seen" 2>&1 || {
         cat "$work/seen" >&2
         fail "debootstrap"
     }
@@ -83,7 +91,7 @@ if ! pod image exists "$debian"; then
     rm -rf --one-file-system "$work/debian"
 fi
 version=$("$toolchain/bin/rustc" --version)
-if [[ $(pod image inspect --format '{{index .Config.Labels "rust"}}' "$rust" 2> /dev/null) != "$version" ]]; then
+if [[ ! ${PACKAGE:-} && $(pod image inspect --format '{{index .Config.Labels "rust"}}' "$rust" 2> /dev/null) != "$version" ]]; then
     say "a stand-in for $rust"
     pod build -q --isolation chroot --pull=never -t "$rust" -f - "$toolchain" > /dev/null << END
 FROM $debian
@@ -97,8 +105,8 @@ END
 fi
 
 say "the image is built"
-pod build --isolation chroot --pull=never --volume "$registry:/usr/local/cargo/registry" --volume "$directory/target:/source/target" \
-    -f packaging/Containerfile -t primacy . > "$work/build" 2>&1 || {
+PG=$major scripts/image.sh "${podman[@]}" build --isolation chroot --pull=never \
+    --volume "$registry:/usr/local/cargo/registry" --volume "$directory/target:/source/target" 9>&- > "$work/build" 2>&1 || {
     tail -n 40 "$work/build" >&2
     fail "the build"
 }
@@ -111,19 +119,28 @@ ip -n "$network" link set lo up
 for host in 11 12 13; do
     ip -n "$network" address add "10.0.0.$host/24" dev lo
 done
-# start NAME FILE [OPTION...] [-- WORD...]: starts a container with the volume NAME. Its limits must not exceed the host's.
+# A container's limits must not exceed the host's.
+isolated=(--network "ns:/run/netns/$network" --ulimit nofile=1024:1024 --ulimit nproc=4096:4096)
+
+say "the image has PostgreSQL $major and pgBackRest"
+pod run --rm "${isolated[@]}" --entrypoint sh primacy -ec "primacy --version; /usr/lib/postgresql/$major/bin/postgres --version; pgbackrest version"
+
+say "the demo runs"
+pod run --rm "${isolated[@]}" --entrypoint primacy primacy demo --scenario kill-node
+
+# start NAME FILE [OPTION...] [-- WORD...]: starts a container with the volume NAME.
 start() {
     local name=$1 file=$2
     shift 2
     [[ " ${members[*]} " == *" $name "* ]] || members+=("$name")
-    pod run --detach --name "$name" --network "ns:/run/netns/$network" --ulimit nofile=1024:1024 --ulimit nproc=4096:4096 \
+    pod run --detach --name "$name" "${isolated[@]}" \
         --volume "$name:/var/lib/postgresql" --volume "$file:/etc/patroni/config.yml:ro" "$@" > /dev/null
 }
 # member NUMBER PARTNERS: writes a member's configuration from the sample.
 member() {
     sed -e "s/^name: .*/name: pg$1/" -e "s/CHANGE-ME[a-z-]*/secret/" -e "s/partner_addrs: .*/partner_addrs: [$2]/" \
         -e '/partner_addrs\|host all\|host replication/!s/10\.0\.0\.11/10.0.0.1'"$1/" -e '/listen:.*127/s/127.0.0.1/127.0.0.1'"$1/" \
-        packaging/primacy.sample.yml > "$work/pg$1.yml"
+        -e "s|/15/|/$major/|" packaging/primacy.sample.yml > "$work/pg$1.yml"
 }
 chmod 755 "$work"
 member 1 "10.0.0.12:2380, 10.0.0.13:2380"
@@ -177,7 +194,7 @@ say "$first is stopped cleanly, and $second leads"
 pod stop --time 120 "$first" > /dev/null
 code=$(pod inspect --format '{{.State.ExitCode}}' "$first")
 [[ $code == 0 ]] || fail "$first ended with $code"
-[[ ! -e $(pod volume inspect --format '{{.Mountpoint}}' "$first")/15/demo/postmaster.pid ]] || fail "the server was not stopped"
+[[ ! -e $(pod volume inspect --format '{{.Mountpoint}}' "$first")/$major/demo/postmaster.pid ]] || fail "the server was not stopped"
 wait_for 60 "$second to lead" leads "$second"
 
 say "a new container takes the volume over"
