@@ -113,6 +113,11 @@ for component in fmt clippy; do
 done
 if [[ $groups == *" tests "* ]] && ! scripts/cargo.sh nextest --version >/dev/null 2>&1; then
     echo "Installing: cargo-nextest"
-    # A later version may need a later Rust. Optimization would take longer than the tests.
-    CARGO_PROFILE_DEV_DEBUG=false scripts/cargo.sh install --locked --debug cargo-nextest@0.9.143
+    # Under sudo, only cargo.sh installs for the calling user.
+    if [[ -z ${SUDO_USER:-} ]] && command -v micromamba >/dev/null && programs=$(scripts/conda.sh cargo-nextest=0.9); then
+        install -D -t "${CARGO_HOME:-$HOME/.cargo}/bin" "$programs/cargo-nextest"
+    else
+        # A later version may need a later Rust. Optimization would take longer than the tests.
+        CARGO_PROFILE_DEV_DEBUG=false scripts/cargo.sh install --locked --debug cargo-nextest@0.9.143
+    fi
 fi
