@@ -31,6 +31,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("profile", choices=[*needs.TIERS, "promises", "releases"])
     parser.add_argument("--only", help="a regular expression for the names of the tests")
+    parser.add_argument("--except", dest="excluded", help="a regular expression for the names of tests to leave out")
     parser.add_argument("--store", choices=STORES, help="run the scenarios that depend on the store, or those of --only, on this store")
     parser.add_argument("--pg", type=int, help="the major version of PostgreSQL")
     parser.add_argument("--strict", action="store_true", help="fail if a test is omitted that this version of PostgreSQL could run")
@@ -118,6 +119,8 @@ def run(options: argparse.Namespace, directory: Path) -> int:
         missing = installing.result()
 
     wanted = selection(options.only, options.store)
+    if options.excluded:
+        wanted = f"({wanted}) - {selection(options.excluded, None)}"
     if options.profile == "promises":
         check_promises(binaries)
         wanted = f"({wanted}) & ({' | '.join(f'test(={name})' for name in listed)})"
