@@ -6,12 +6,14 @@ EXECUTABLES := $(or $(CARGO_TARGET_DIR),target)/debug
 NEXTEST := $(CARGO) nextest run --workspace --locked
 
 .PHONY: help setup build deb dist demo test test-full test-long test-upgrade test-patroni test-docs test-deb test-dist test-container \
-    test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos soak fuzz audit bench docs fmt lint lint-scripts
+    test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos soak fuzz audit bench docs fmt lint lint-scripts \
+    gate image release-notes release-files lint-workflows
 
 help:
 	@echo 'make demo          three members that survive the loss of their primary'
 	@echo 'make build         the executable, target/debug/primacy'
 	@echo 'make deb, dist     a Debian package in target/deb; all files of a release in target/dist'
+	@echo 'make image         the container image: PG=17 DEBIAN=13'
 	@echo
 	@echo 'make test          the unit tests, and one real scenario for each capability'
 	@echo 'make test-promises one more scenario for each guarantee'
@@ -22,6 +24,7 @@ help:
 	@echo 'make sim           simulate clusters: ARGS="--hours 1000"'
 	@echo 'make chaos         overlapping faults on real clusters: ARGS="--minutes 60"'
 	@echo 'make bench         measure Primacy beside Patroni'
+	@echo 'make gate          the tests that a release must pass: GROUP=1'
 	@echo
 	@echo 'make fmt, lint     format the code; check formatting and lints'
 	@echo 'make docs          write the generated pages of the manual'
@@ -46,6 +49,26 @@ dist:
 	@scripts/setup.sh deb rpm debootstrap $(filter arm64,$(ARCH))
 	@set -e; for architecture in $(ARCH); do scripts/dist.sh $$architecture; done
 
+image:
+	@scripts/image.sh podman build
+
+# See docs/develop/releasing.md.
+VERSION = $(shell sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
+release-notes:
+	@[ "$$TAG" = v$(VERSION) ] || { echo "TAG must be v$(VERSION), as in Cargo.toml" >&2; exit 1; }
+	@grep -qxF '## $(VERSION)' CHANGELOG.md || { echo "CHANGELOG.md needs the heading '## $(VERSION)', with nothing after it" >&2; exit 1; }
+	@mkdir -p target
+	awk '/^## / { is_wanted = $$2 == "$(VERSION)"; next } is_wanted' CHANGELOG.md > target/release-notes.md
+
+release-files: dist book
+	rm -rf target/release-files
+	install -D -m 644 -t target/release-files $(ARCH:%=target/dist/%/primacy*)
+	tar -czf target/release-files/primacy-$(VERSION)-book.tar.gz -C target book
+	cd target/release-files && sha256sum primacy* > SHA256SUMS
+
+gate:
+	@exec scripts/gate.py $(GROUP:%=--group %) $(ARGS)
+
 demo: build
 	@exec "$(EXECUTABLES)/primacy" demo $(ARGS)
 
@@ -58,7 +81,7 @@ test-release: ONLY := $(lastword $(shell grep -oE 'from_[0-9a-f]{7,}' tests/e2e/
 test test-full test-long test-promises test-upgrade test-release:
 	@scripts/setup.sh tests
 	@scripts/alone.sh scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) \
-	    $(if $(STRICT),--strict) $(if $(RERUN),--rerun)
+	    $(if $(value EXCEPT),--except '$(value EXCEPT)') $(if $(STRICT),--strict) $(if $(RERUN),--rerun)
 
 # See docs/develop/testing.md. With EXECUTABLE, nothing is built.
 test-patroni: $(if $(EXECUTABLE),,build)
@@ -66,16 +89,16 @@ test-patroni: $(if $(EXECUTABLE),,build)
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
 	    scripts/alone.sh scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
 
-# Builds as the calling user, and tests as root.
+# Builds as the calling user, and tests as root. With PACKAGE, nothing is built. DEBIAN=13 chooses the release of the hosts.
 test-deb:
 	@scripts/setup.sh tests deb debootstrap
-	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
-	    $$as_root scripts/test-deb.sh "$$package"; $$as_root scripts/test-deb-replace.sh "$$package"; \
-	    $$as_root scripts/test-deb-reboot.sh "$$package"; $$as_root scripts/test-deb-late.sh "$$package"
+	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
+	    for test in deb deb-replace deb-reboot deb-late; do $$as_root env DEBIAN=$(DEBIAN) scripts/test-$$test.sh "$$package"; done
 
 test-ansible:
 	@scripts/setup.sh tests deb debootstrap ansible
-	@set -e; package=$$(scripts/deb.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-ansible.sh "$$package"
+	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
+	    $$as_root env DEBIAN=$(DEBIAN) scripts/test-ansible.sh "$$package"
 
 test-dist:
 	@scripts/setup.sh deb rpm debootstrap
@@ -85,7 +108,8 @@ test-container:
 	@scripts/setup.sh tests deb containers debootstrap
 	$(CARGO) fetch --locked
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; PATH="$$PATH:$$HOME/.cargo/bin"; \
-	    $$as_root scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
+	    $$as_root env DEBIAN=$(DEBIAN) PACKAGE="$(PACKAGE)" \
+	    scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
 
 test-kubernetes: setup build
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PATH="$$PATH" scripts/test-kubernetes.sh "$(EXECUTABLES)/primacy"
@@ -121,7 +145,7 @@ chaos:
 	@scripts/setup.sh tests root zookeeper pgbackrest
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
-	$(CARGO) build --locked -p primacy -p primacy-chaos
+	$(CARGO) build --locked --workspace --bin primacy --bin primacy-chaos --examples
 	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
 	    exec $$as_root scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
 
@@ -166,6 +190,9 @@ lint: lint-scripts
 	    || { echo "the agent must use primacy-client, and none of the front ends" >&2; exit 1; }
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked -- --deny warnings
+
+lint-workflows:
+	@set -e; bin=$$(scripts/conda.sh actionlint=1.7); $$bin/actionlint
 
 # These scripts are older than their linters. Add none.
 UNLINTED := cargo.sh deb.sh debian-root.sh manual-stand-in.py manual.py mirror.sh pg-root.sh program.sh setup.sh sim-mutants.sh \
