@@ -5,7 +5,7 @@ mod primary;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use primacy_ha::{Drain, DrainReport, Lease};
 use primacy_model::routing::{
     DrainNotice, DrainPhase, HbaHistory, RouterSessions, RouterStatus, RoutingRequest,
 };
-use primacy_model::{Evidence, MemberName, Problem, ProblemKind, Severity, State};
+use primacy_model::{Evidence, JournalEvent, MemberName, Problem, ProblemKind, Severity, State};
 use primacy_postgres::{HbaCheck, Server, Survey};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -37,6 +37,11 @@ const STEP_INTERVAL: Duration = Duration::from_millis(25);
 const HBA_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for one query and a few small files.
 const HBA_TIMEOUT: Duration = Duration::from_secs(4);
+/// Processor time to read the state of a session and to end its backend, in milliseconds. 500 sessions took 6 s on two slow cores.
+const SESSION_COST_MS: u64 = 24;
+
+static CORES: LazyLock<u64> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, |it| it.get() as u64));
 
 #[derive(Clone, Default)]
 pub(crate) struct Routers(Arc<Shared>);
@@ -97,6 +102,14 @@ pub(crate) struct Poll<'a> {
 }
 
 impl Poll<'_> {
+    pub(crate) fn other_sessions(&self) -> u64 {
+        let known = self.routers.known();
+        let others = known.iter().filter(|(id, _)| **id != self.id);
+        others
+            .map(|(_, it)| it.request.sessions.on_primary_port())
+            .fold(0, u64::saturating_add)
+    }
+
     pub(crate) fn respond(self, seq: u64, drain: Option<DrainNotice>) {
         if let Some(router) = self.routers.0.known.lock().get_mut(&self.id) {
             router.sent = Some((seq, drain));
@@ -170,6 +183,10 @@ impl Routers {
             address: it.request.address.clone(),
             sessions: it.request.sessions.clone(),
             setup: it.request.setup.clone(),
+            hold_ms: (it.request.sessions.on_primary_port())
+                .saturating_sub(it.request.sessions.resting)
+                .saturating_mul(SESSION_COST_MS)
+                / *CORES,
         })
     }
 
@@ -352,6 +369,7 @@ impl Hold<'_> {
         }
         let began = clock::now();
         let mut drain = Drain::new(began, plan.timeout);
+        let mut held_since = began;
         loop {
             let requested = routers.0.requested.notified();
             let reports = routers.each(|it| DrainReport {
@@ -363,6 +381,9 @@ impl Hold<'_> {
                     .holding
                     .map(|(round, ms)| (round, Duration::from_millis(ms))),
             });
+            if drain.notice().phase == DrainPhase::Wait {
+                held_since = clock::now();
+            }
             drain.step(clock::now(), *lease.borrow(), &reports);
             routers.announce(|it| it.drain = Some(drain.notice()));
             if drain.notice().phase == DrainPhase::Stop {
@@ -379,7 +400,12 @@ impl Hold<'_> {
             busy.iter().copied().fold(0, u64::saturating_add),
         );
         tracing::info!("{text}");
-        plan.journal.keep_event(&plan.member, text, None);
+        let held = clock::now()
+            .since(held_since)
+            .try_into()
+            .unwrap_or_default();
+        plan.journal
+            .keep_event(&plan.member, text, Some(JournalEvent::Drained { held }));
     }
 }
 

@@ -34,7 +34,8 @@ pub struct RoutingRequest {
     pub address: String,
     /// The `seq` of the last response.
     pub seen: Option<u64>,
-    /// The age of the router's oldest open transaction on this member.
+    /// The age of the router's oldest open transaction on this member. While the router releases idle sessions for a drain, it is at
+    /// least [`LONG_TRANSACTION_AGE`], so that agents of all releases delay the hold.
     pub oldest_ms: u64,
     /// The round of the drain for which no session is busy.
     pub drained: Option<u64>,
@@ -145,10 +146,19 @@ pub struct SessionSummary {
     pub closed: BTreeMap<String, u64>,
     /// Open transactions of at least [`LONG_TRANSACTION_AGE`].
     pub long_transactions: u64,
+    /// Sessions of the primary port that would probably have no backend when a hold begins. Routers up to 0.5.0 release none.
+    pub resting: u64,
     pub moves: u64,
     pub probes: u64,
     /// The sum of the times for which requests were held.
     pub held_ms: u64,
+}
+
+impl SessionSummary {
+    pub fn on_primary_port(&self) -> u64 {
+        let counts = self.open.get(&Port::Primary).into_iter().flatten();
+        counts.fold(0, |sum, (_, count)| sum.saturating_add(*count))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -189,6 +199,8 @@ pub struct RoutingResponse {
     pub members: Vec<RoutedMember>,
     /// The addresses of all routers that this agent knows.
     pub routers: Vec<String>,
+    /// The sessions on the primary ports of the other routers.
+    pub other_sessions: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,6 +237,8 @@ pub struct RouterStatus {
     pub address: String,
     pub sessions: SessionSummary,
     pub setup: RouterSetup,
+    /// The estimated time that these sessions add to the outage of a planned stop, if the agent's server is the primary.
+    pub hold_ms: u64,
 }
 
 impl RouterStatus {

@@ -43,6 +43,13 @@ pub(crate) struct Target {
     pub(crate) read_only: bool,
 }
 
+impl Target {
+    pub(crate) fn new(server: Arc<Server>, port: Port) -> Self {
+        let read_only = port == Port::Read;
+        Target { server, read_only }
+    }
+}
+
 /// What the router knows about the cluster.
 pub(crate) struct State {
     pub(crate) topology: Topology,
@@ -113,8 +120,7 @@ impl Routes {
                 .min_by_key(|it| Arc::strong_count(it))
                 .cloned();
             if let Some(server) = least_used {
-                let read_only = port == Port::Read;
-                return Target { server, read_only };
+                return Target::new(server, port);
             }
             // The sender lives as long as `self`.
             let _ = targets.changed().await;
@@ -280,16 +286,17 @@ impl Routes {
             .servers
             .extract_if(.., |name, _| !plan.orders.contains_key(name))
         {
-            gone.publish([Order::Gone; 2]);
+            gone.publish([Order::Gone; 2], None);
         }
         for (name, server) in &state.servers {
             *server.report.lock() = state.directory.report(name);
-            server.publish(match self.is_stopping() {
+            let orders = match self.is_stopping() {
                 true if state.is_abandoning => [Order::Gone; 2],
                 true => [Order::Close; 2],
                 false if server.report.lock().is_discarded => [Order::Close; 2],
                 false => plan.orders[name],
-            });
+            };
+            server.publish(orders, state.topology.drain(name));
         }
         for (sender, names) in self.targets.iter().zip(&plan.targets) {
             let servers = names.iter().filter_map(|name| state.servers.get(name));

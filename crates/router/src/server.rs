@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use primacy_model::routing::HbaHistory;
+use primacy_model::routing::{DrainNotice, HbaHistory};
 use tokio::sync::watch;
 
 use crate::members::{Connector, Facts, Sighting, Trials, Writes};
@@ -27,6 +27,8 @@ pub(crate) struct Report {
     pub(crate) restored_at: i64,
     /// A restore is replacing its data.
     pub(crate) is_discarded: bool,
+    /// The sessions on the primary ports of the other routers.
+    pub(crate) other_sessions: usize,
 }
 
 /// One run of a member's PostgreSQL. After [`Order::Gone`], the same member gets a new value.
@@ -46,6 +48,8 @@ pub(crate) struct Server {
     pub(crate) own_role: Option<Vec<u8>>,
     local_address: Option<IpAddr>,
     orders: [watch::Sender<Order>; 2],
+    /// The drain in effect. Its first phase changes no order of the primary.
+    drain: watch::Sender<Option<DrainNotice>>,
     has_contact: AtomicBool,
     pub(crate) report: Mutex<Report>,
     /// It is 0 during recovery.
@@ -75,6 +79,7 @@ impl Server {
             own_role: facts.own_role.clone(),
             local_address: facts.local_address,
             orders: [Order::Hold; 2].map(watch::Sender::new),
+            drain: watch::Sender::default(),
             has_contact: AtomicBool::new(false),
             report: Mutex::default(),
             timeline: AtomicU32::default(),
@@ -92,6 +97,20 @@ impl Server {
 
     pub(crate) fn order(&self, port: Port) -> Order {
         *self.orders[port as usize].borrow()
+    }
+
+    pub(crate) fn drain(&self) -> Option<DrainNotice> {
+        *self.drain.borrow()
+    }
+
+    pub(crate) async fn wait_for_drain(&self, condition: impl FnMut(&Option<DrainNotice>) -> bool) {
+        // The sender lives as long as `self`.
+        let _ = self.drain.subscribe().wait_for(condition).await;
+    }
+
+    /// Returns whether single requests pass the present hold.
+    pub(crate) fn lets_requests_pass(&self) -> bool {
+        self.drain().is_some_and(|it| it.passes)
     }
 
     pub(crate) fn has_sessions(&self) -> bool {
@@ -189,9 +208,11 @@ impl Server {
     }
 
     /// Wakes the sessions only if their order changes.
-    pub(crate) fn publish(&self, orders: [Order; 2]) {
+    pub(crate) fn publish(&self, orders: [Order; 2], drain: Option<DrainNotice>) {
         for (sender, new) in self.orders.iter().zip(orders) {
             sender.send_if_modified(|order| std::mem::replace(order, new) != new);
         }
+        self.drain
+            .send_if_modified(|it| std::mem::replace(it, drain) != drain);
     }
 }

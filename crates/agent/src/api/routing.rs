@@ -63,7 +63,7 @@ impl Api {
             published.mark_unchanged();
             let notices = changes.borrow_and_update().clone();
             let is_doubted = self.standbys.doubt.is_doubted();
-            let response = self.routing_response(&notices, is_doubted, arrived);
+            let mut response = self.routing_response(&notices, is_doubted, arrived);
             let awaits_reports = notices.drain.is_some_and(|it| it.phase != DrainPhase::Stop)
                 || tried.is_some() && tried < notices.trial;
             let deadline = match awaits_reports || is_doubted {
@@ -71,6 +71,8 @@ impl Api {
                 false => arrived + POLL_TIMEOUT,
             };
             if seen != Some(response.seq) && !notices.awaits_hba || Instant::now() >= deadline {
+                // Each login changes this number, so it is no part of `seq`.
+                response.other_sessions = poll.other_sessions();
                 poll.respond(response.seq, response.drain);
                 return Ok(Answer::json(200, json!(response)));
             }
@@ -140,6 +142,7 @@ impl Api {
             drain: notices.drain,
             members: others.chain([own]).collect(),
             routers: self.routers.addresses(),
+            other_sessions: 0,
         };
         // A hash needs no state, and stays right across a restart of the agent. A renewal of the lease is no change.
         let mut hasher = DefaultHasher::new();

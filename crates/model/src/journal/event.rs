@@ -48,6 +48,10 @@ pub enum JournalEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         hung: Option<SignedDuration>,
     },
+    /// A drain has ended. The routers have held their clients for `held`, and continue to do so.
+    Drained {
+        held: SignedDuration,
+    },
     /// The last `Stopping` had no effect.
     StopPostponed,
     Releasing {

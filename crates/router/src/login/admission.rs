@@ -22,6 +22,7 @@ use super::passage::Passage;
 use super::refusal::Refusal;
 use super::secret::Verifier;
 use crate::routes::Server;
+use crate::session::Limits;
 
 /// Maximum time between a write of `pg_hba.conf` and its reload for which logins wait. Agents reload at once, and the file's time is
 /// rounded down by up to a second.
@@ -46,8 +47,8 @@ const ROLE: &str = "WITH RECURSIVE own AS (\
         ARRAY(SELECT replace(setting, chr(92), repeat(chr(92), 2))::bytea FROM pg_catalog.pg_db_role_setting, unnest(setconfig) setting \
             WHERE setrole IN (0, (SELECT oid FROM own)) AND setdatabase IN (0, (SELECT oid FROM base)) ORDER BY setrole, setdatabase), \
         EXISTS (SELECT FROM base WHERE {has_login_trigger}), \
-        LEAST(current_setting('max_connections')::int, (SELECT NULLIF(datconnlimit, -1) FROM base), \
-            (SELECT NULLIF(rolconnlimit, -1) FROM pg_catalog.pg_roles JOIN own USING (oid)))";
+        current_setting('max_connections')::int, (SELECT NULLIF(datconnlimit, -1) FROM base), \
+            (SELECT NULLIF(rolconnlimit, -1) FROM pg_catalog.pg_roles JOIN own USING (oid))";
 
 const SETTINGS: &str = "SELECT pg_catalog.pg_conf_load_time(), pg_catalog.current_setting('ssl')::bool, \
     COALESCE(pg_catalog.current_setting('db_user_namespace', true)::bool, false), \
@@ -118,8 +119,7 @@ pub(super) struct Role {
     pub(super) roles: Vec<Vec<u8>>,
     pub(super) origin: Arc<Origin>,
     pub(super) has_login_trigger: bool,
-    /// The lowest limit of connections that applies.
-    pub(super) limit: usize,
+    pub(super) limits: Limits,
     load_time: SystemTime,
 }
 
@@ -295,7 +295,11 @@ impl Admission {
                 &row.try_get::<_, Vec<_>>(5)?,
             )),
             has_login_trigger: row.try_get(6)?,
-            limit: row.try_get::<_, i32>(7)?.unsigned_abs() as usize,
+            limits: Limits {
+                server: row.try_get(7)?,
+                database: row.try_get(8)?,
+                role: row.try_get(9)?,
+            },
         });
         *latest = Some((began, Arc::clone(&role)));
         Ok(role)

@@ -44,6 +44,7 @@ use self::secret::{Secret, Verifier};
 use self::startup::Replication;
 use crate::Router;
 use crate::routes::{Order, Port, Server, Target};
+use crate::session::Ticket;
 use crate::socket::Socket;
 
 /// The request code of a cancel request that one router passes to another. It is never passed on again.
@@ -191,7 +192,7 @@ pub(crate) struct Identity {
     is_local: bool,
     /// It is absent until the first login has succeeded.
     origin: Option<Arc<Origin>>,
-    port: Port,
+    pub(crate) port: Port,
     secret: Secret,
 }
 
@@ -202,6 +203,8 @@ pub(crate) struct Backend {
     pub(crate) greeting: Vec<Bytes>,
     /// The body of `BackendKeyData`: the process id followed by the secret.
     pub(crate) key: Vec<u8>,
+    /// Counts a new client until it has a session.
+    _place: Option<Ticket>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -262,12 +265,34 @@ impl Identity {
             .await
             .map(|(backend, _)| backend)
             .map_err(|failure| match failure {
+                // A released session must not end because of a server that it would have left anyway.
+                _ if target.server.drain().is_some() => LoginError::Retry(failure.to_string()),
                 Failure::Changed(why) => LoginError::Changed(why),
                 Failure::Retry(_) | Failure::Full(_) => LoginError::Retry(failure.to_string()),
                 Failure::Refused(_) | Failure::NeedsSecret(_) => {
                     LoginError::Refused(failure.to_string())
                 }
             })
+    }
+
+    /// Returns whether the session would get a new backend on its present server, as far as that shows without a login.
+    pub(crate) async fn can_return(&self, router: &Router, server: &Server) -> bool {
+        let lookup = server.admission.look_up(server, &self.user, &self.database);
+        let Ok((role, versions)) = lookup.await else {
+            return false;
+        };
+        for rules in &versions {
+            // Only a login shows whether LDAP or PAM still accepts the password.
+            if !matches!(
+                self.check(&router.logins, server, &role, rules).await,
+                Ok((false, _))
+            ) {
+                return false;
+            }
+        }
+        self.origin.as_ref() == Some(&role.origin)
+            && server.trials.fault().is_none()
+            && router.sessions.has_spare_place(self, server, role.limits)
     }
 
     /// Checks the client and logs in, unless the server is lost first.
@@ -314,7 +339,8 @@ impl Identity {
             .wait_for(|order| *order != Order::Hold)
             .await
             .map(|order| *order);
-        if !matches!(order, Ok(Order::Relay)) {
+        let may_pass = self.origin.is_some() && server.lets_requests_pass();
+        if !matches!(order, Ok(Order::Relay)) && !may_pass {
             return Err(Failure::Retry("the server takes no new sessions".into()));
         }
         let (role, rules) = look_up().await?;
@@ -352,6 +378,7 @@ impl Identity {
             let (delegates, verifier) = self.check(logins, server, role, rules).await?;
             (is_delegated, challenge) = (is_delegated || delegates, Challenge::Hashed(verifier));
         }
+        let mut place = None;
         let options = match &self.origin {
             Some(origin) => {
                 origin
@@ -359,10 +386,7 @@ impl Identity {
                     .await?
             }
             None => {
-                router
-                    .sessions
-                    .wait_for_returns(self.port, role.limit)
-                    .await;
+                place = Some(router.sessions.take_place(self, server, role.limits).await);
                 Vec::new()
             }
         };
@@ -373,7 +397,8 @@ impl Identity {
                 .note_refusal(server, &self.applicant(role), refusal);
         }
         match outcome {
-            Ok(Outcome::Ready(backend)) => {
+            Ok(Outcome::Ready(mut backend)) => {
+                backend._place = place;
                 server.trials.note_login();
                 server.admission.note_login(&self.applicant(role));
                 Ok(backend)

@@ -7,18 +7,19 @@ use parking_lot::RwLock;
 use primacy_config::local::Ctl;
 use primacy_config::{HostPort, Secret};
 use primacy_model::routing::{
-    DrainPhase, Port, RoutedMember, RoutingRequest, RoutingResponse, VERSION,
+    DrainPhase, LONG_TRANSACTION_AGE, Port, RoutedMember, RoutingRequest, RoutingResponse, VERSION,
 };
 use primacy_net::{
     ClientOptions, HeaderMap, HeaderValue, HttpClient, HttpError, Method, StatusCode,
     TlsClientOptions, Verify, header,
 };
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, pause};
 use crate::Router;
 use crate::routes::{Order, State};
+use crate::session::Sweeps;
 
 /// Maximum time for a response. An agent holds a long poll for 1 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -155,8 +156,20 @@ impl Agents {
     pub(super) async fn follow(&self, name: &str) {
         let routes = &self.router.routes;
         let mut dialog = Dialog::default();
+        let mut sweeps = None;
         loop {
-            let request = self.next_request(name, dialog.last.as_ref()).await;
+            let server = routes.read(|state| state.servers.get(name).cloned());
+            sweeps = server.and_then(|it| Sweeps::follow(sweeps, &self.router, it));
+            let is_releasing = match &mut sweeps {
+                Some(sweeps) => timeout(BUSY_REPORT_INTERVAL, sweeps.swept()).await.is_err(),
+                None => false,
+            };
+            let mut request = self.next_request(name, dialog.last.as_ref()).await;
+            if is_releasing {
+                request.oldest_ms = request
+                    .oldest_ms
+                    .max(LONG_TRANSACTION_AGE.as_millis() as u64);
+            }
             let url = routes.read(|state| state.directory.members.get(name)?.api_url.clone());
             let sent = Instant::now();
             let response = match url {

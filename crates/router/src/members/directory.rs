@@ -135,6 +135,7 @@ impl Directory {
                 proves_outcomes: report.outcomes,
                 restored_at: report.restored_at,
                 is_discarded: report.discarded,
+                other_sessions: usize::try_from(report.other_sessions).unwrap_or(usize::MAX),
             };
             entry.routers = report
                 .routers

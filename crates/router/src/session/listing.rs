@@ -8,6 +8,8 @@ use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, SessionList, S
 
 use super::obstacle::Obstacle;
 use super::registry::{Entry, Phase, Sessions};
+use super::releasing::SWEEP_INTERVAL;
+use crate::routes::Port;
 
 /// Maximum numbers of open and of closed sessions in a list, which must fit into one request to an agent.
 const MAX_LISTED: usize = 1000;
@@ -117,6 +119,7 @@ impl Sessions {
         let mut open = BTreeMap::<_, u64>::new();
         let mut unmovable = BTreeMap::new();
         let (now, mut long_transactions) = (self.millis(Instant::now()), 0);
+        let mut resting = 0;
         for entry in self.entries.lock().values() {
             *open
                 .entry((entry.program.key.port, entry.state()))
@@ -124,6 +127,11 @@ impl Sessions {
             long_transactions += u64::from(entry.age(now) >= Some(LONG_TRANSACTION_AGE));
             if let Some((obstacle, _)) = entry.obstacle() {
                 *unmovable.entry(obstacle.id()).or_default() += 1;
+            } else if entry.program.key.port == Port::Primary {
+                resting += u64::from(
+                    entry.phase() == Phase::Detached
+                        || entry.idle_time(now * 1000) >= SWEEP_INTERVAL,
+                );
             }
         }
         let owned = |counts: &BTreeMap<&str, u64>| {
@@ -137,6 +145,7 @@ impl Sessions {
             unmovable: owned(&unmovable),
             closed: owned(&self.closed.lock()),
             long_transactions,
+            resting,
             moves: self.moves.load(Relaxed),
             probes: self.probes.load(Relaxed),
             held_ms: self.held_ms.load(Relaxed),

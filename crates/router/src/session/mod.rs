@@ -27,6 +27,7 @@ mod probe;
 mod programs;
 mod registry;
 mod relay;
+mod releasing;
 mod returning;
 mod routines;
 mod script;
@@ -56,6 +57,8 @@ use self::pipe::{Outgoing, Pipe};
 pub(crate) use self::registry::Sessions;
 use self::registry::{Entry, Phase};
 use self::relay::Stop;
+pub(crate) use self::releasing::Sweeps;
+pub(crate) use self::returning::{Limits, Ticket};
 use self::script::{Reply, Script};
 use self::tracker::{Errand, Tracker};
 use self::transaction::Course;
@@ -255,12 +258,13 @@ impl Session {
         loop {
             self.entry
                 .set_backend(link.server.clone(), std::mem::take(&mut link.key));
+            let former = Arc::downgrade(&link.server);
             let result = self.follow_orders(link).await;
             *self.entry.backend.lock() = None;
             if let Err(end) = result {
                 return end;
             }
-            link = match Box::pin(self.attach()).await {
+            link = match Box::pin(self.attach(&former)).await {
                 Ok(link) => link,
                 Err(end) => return end,
             };
@@ -295,6 +299,15 @@ impl Session {
                     self.entry.may_pass.store(false, Release);
                     continue;
                 }
+                Stop::Visit(visit) => match Box::pin(self.receive(&mut link, &visit)).await {
+                    Ok(true) => {
+                        // The sweep waits for the end of the backend.
+                        Box::pin(link.close(TERMINATE)).await;
+                        self.forget_server();
+                        return Ok(());
+                    }
+                    other => other.map(drop),
+                },
                 Stop::ClientLeft => {
                     Box::pin(link.close(b"")).await;
                     return Err(End::Left);
@@ -312,7 +325,7 @@ impl Session {
                 }
                 Stop::Boundary => {
                     settled = Some(order).filter(|order| *order != Order::Relay);
-                    match Box::pin(self.settle(&mut link, order)).await {
+                    match Box::pin(self.settle(&mut link, order, Instant::now())).await {
                         Ok(true) => break Ok(()),
                         other => other.map(drop),
                     }
@@ -333,9 +346,15 @@ impl Session {
     }
 
     /// Does what an order demands at a boundary, and returns whether the session leaves its server.
-    async fn settle(&mut self, link: &mut Link, order: Order) -> Result<bool, Halt> {
+    async fn settle(
+        &mut self,
+        link: &mut Link,
+        order: Order,
+        since: Instant,
+    ) -> Result<bool, Halt> {
         let timeout = self.router.routes.hold_timeout();
-        match tokio::time::timeout(timeout, self.examine(link, order != Order::Relay)).await {
+        match tokio::time::timeout(timeout, self.examine(link, order != Order::Relay, since)).await
+        {
             Ok(Ok(())) => self.publish(link, Instant::now()),
             Ok(Err(Broken::Lost)) => return Err(Halt::Lost),
             Ok(Err(Broken::Damaged)) | Err(_) => {

@@ -1,6 +1,7 @@
 //! Gives a session without a server a new one.
 
 use std::future::poll_fn;
+use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use super::transaction::Course;
 use super::{End, Halt, Session, TERMINATE};
 use crate::Router;
 use crate::login::{Identity, LoginError};
-use crate::routes::{Order, Port};
+use crate::routes::{Order, Port, Server, Target};
 use crate::socket::Socket;
 use crate::wire::Status;
 
@@ -30,7 +31,7 @@ const IN_HOT_STANDBY: &[u8] = b"in_hot_standby";
 
 impl Session {
     /// Returns a server session with the same state.
-    pub(super) async fn attach(&mut self) -> Result<Link, End> {
+    pub(super) async fn attach(&mut self, former: &Weak<Server>) -> Result<Link, End> {
         debug_assert!(
             self.tracker.is_at_boundary() || self.tracker.exchange.course != Course::Usual,
             "a move within a transaction"
@@ -55,6 +56,7 @@ impl Session {
             }
             let cancel = entry.cancel.notified();
             let is_idle = !self.has_request();
+            let _precedence = (!is_idle).then(|| router.sessions.returns.go_first(self.port));
             let deadline = match is_idle {
                 true => Instant::now() + IDLE_LOGIN_TIMEOUT,
                 false => {
@@ -63,7 +65,7 @@ impl Session {
                 }
             };
             let login = tokio::select! {
-                result = Box::pin(log_in(&router, &self.identity, self.port, &mut last_error)) => Some(result?),
+                result = Box::pin(log_in(&router, &self.identity, former, &mut last_error)) => Some(result?),
                 Err(end) = attend(&mut self.client, &mut self.requests, &mut self.responses, &entry, false) => return Err(end),
                 () = cancel, if self.tracker.exchange.course == Course::Usual => {
                     self.cancel_held().await?;
@@ -239,16 +241,28 @@ async fn attend(
     .await
 }
 
-/// Logs in, possibly while the server is still being promoted, and waits until it takes requests.
+/// Logs in, possibly while the server is still being promoted, and waits until it takes requests or is being drained.
 async fn log_in(
     router: &Router,
     identity: &Identity,
-    port: Port,
+    former: &Weak<Server>,
     last_error: &mut Option<String>,
 ) -> Result<(Link, Parameters), End> {
-    let mut delay = FIRST_RETRY_DELAY;
+    let (port, mut delay) = (identity.port, FIRST_RETRY_DELAY);
     loop {
-        let target = router.routes.target(port).await;
+        // An open transaction may be waiting for a released session, whose request can pass a hold only with a backend.
+        let passing = async {
+            let server = former.upgrade()?;
+            server
+                .wait_for_drain(|drain| drain.is_some_and(|it| it.passes))
+                .await;
+            Some(server)
+        };
+        let target = tokio::select! {
+            biased;
+            target = router.routes.target(port) => target,
+            Some(server) = passing => Target::new(server, port),
+        };
         let mut orders = target.server.orders(port);
         let is_useless = |order: &Order| matches!(order, Order::Gone | Order::Leave { .. });
         let login = tokio::select! {
@@ -259,11 +273,12 @@ async fn log_in(
         match login {
             Ok(backend) => {
                 let (link, parameters) = Link::new(target.server.clone(), backend, port);
+                let is_usable = |order: &Order| matches!(order, Order::Relay | Order::Drain { .. });
                 let order = orders
-                    .wait_for(|order| *order == Order::Relay || is_useless(order))
+                    .wait_for(|order| is_usable(order) || is_useless(order))
                     .await
                     .map(|order| *order);
-                if matches!(order, Ok(Order::Relay)) {
+                if order.as_ref().is_ok_and(is_usable) {
                     return Ok((link, parameters));
                 }
                 link.close(TERMINATE).await;

@@ -11,11 +11,13 @@ use super::snapshot::{ProbeError, Snapshot};
 const PROBE_ATTEMPTS: usize = 3;
 
 impl Session {
-    /// Does the work that is due. With `is_leaving`, the state is read even if no request looked like a change.
+    /// Does the work that is due. With `is_leaving`, the state is read even if no request looked like a change. The routines must then
+    /// be as new as `since`, which must follow the session's last response.
     pub(super) async fn examine(
         &mut self,
         link: &mut Link,
         is_leaving: bool,
+        since: Instant,
     ) -> Result<(), Broken> {
         let now = Instant::now();
         let is_probe_due = self
@@ -31,7 +33,11 @@ impl Session {
         };
         let mut is_verified = false;
         if self.database.claim(self.router.sessions.millis(now)) || is_thorough {
-            is_verified = self.database.verify(now, &mut conversation).await?.is_ok();
+            is_verified = self
+                .database
+                .verify(since, &mut conversation)
+                .await?
+                .is_ok();
         } else if is_new && self.database.version() == 0 {
             self.database.settle().await;
         }

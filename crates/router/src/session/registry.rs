@@ -16,6 +16,7 @@ use super::databases::Databases;
 use super::obstacle::Obstacle;
 use super::passing;
 use super::programs::{Program, Programs};
+use super::releasing::Visit;
 use super::returning::Returns;
 use crate::login::Identity;
 use crate::routes::{Port, Server};
@@ -61,6 +62,9 @@ pub(super) struct Entry {
     /// The held request may pass the drain. `pass` announces that.
     pub(super) may_pass: AtomicBool,
     pub(super) pass: Notify,
+    /// The request of a sweep. `visited` announces it.
+    pub(super) visit: Mutex<Option<Visit>>,
+    pub(super) visited: Notify,
 }
 
 impl Entry {
@@ -95,7 +99,7 @@ impl Entry {
         ))
     }
 
-    fn is_on(&self, server: &Server) -> bool {
+    pub(super) fn is_on(&self, server: &Server) -> bool {
         self.backend
             .lock()
             .as_ref()
@@ -106,6 +110,16 @@ impl Entry {
     pub(super) fn age(&self, now: u64) -> Option<Duration> {
         matches!(self.phase(), Phase::Busy | Phase::InTransaction)
             .then(|| Duration::from_millis(now.saturating_sub(self.busy_since.load(Relaxed))))
+    }
+
+    /// Returns for how long the backend has had nothing to do. `now` is by [`Sessions::micros`].
+    pub(super) fn idle_time(&self, now: u64) -> Duration {
+        match self.phase() {
+            Phase::Idle => {
+                Duration::from_micros(now.saturating_sub(self.phase_since.load(Relaxed)))
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     pub(super) fn set_drained(&self, round: Option<u64>) {
@@ -200,6 +214,8 @@ impl Sessions {
             ignores_cancels: AtomicBool::default(),
             may_pass: AtomicBool::default(),
             pass: Notify::new(),
+            visit: Mutex::default(),
+            visited: Notify::new(),
         });
         entries.insert(key, entry.clone());
         entry

@@ -11,6 +11,7 @@ use tokio::time::Sleep;
 use super::link::Link;
 use super::pipe::READ_BYTES;
 use super::registry::Phase;
+use super::releasing::Visit;
 use super::tracker::{Errand, Objection};
 use super::transaction::Course;
 use super::{Session, TERMINATE};
@@ -37,6 +38,8 @@ pub(super) enum Stop {
     Objection(Objection),
     /// The held request may pass the drain.
     Pass,
+    /// A sweep has a request for the idle session.
+    Visit(Visit),
     HoldTimeout,
     Cancel,
 }
@@ -62,6 +65,7 @@ impl Session {
         let entry = self.entry.clone();
         let mut cancel = pin!(entry.cancel.notified());
         let mut pass = pin!(entry.pass.notified());
+        let mut visited = pin!(entry.visited.notified());
         let mut timer = None;
         poll_fn(|cx| {
             if new_order.as_mut().poll(cx).is_ready() {
@@ -93,6 +97,12 @@ impl Session {
                 && (pass.as_mut().poll(cx).is_ready() || entry.may_pass.load(Acquire))
             {
                 return Poll::Ready(Stop::Pass);
+            }
+            while phase == Phase::Idle && !is_holding && visited.as_mut().poll(cx).is_ready() {
+                if let Some(visit) = entry.visit.lock().take() {
+                    return Poll::Ready(Stop::Visit(visit));
+                }
+                visited.set(entry.visited.notified());
             }
             match phase {
                 Phase::Idle | Phase::Held if allows_id => {
@@ -263,7 +273,8 @@ impl Session {
         );
         if phase != before || is_next {
             self.transactions = exchange.transactions;
-            self.idle_since = now;
+            // `now` may precede the last response, and a sweep relies on a time after it.
+            self.idle_since = if is_open(phase) { now } else { Instant::now() };
             let micros = self.router.sessions.micros(now);
             if is_next || !is_open(before) {
                 self.entry.busy_since.store(micros / 1000, Relaxed);

@@ -1,25 +1,49 @@
-//! Orders the logins after a change of server: sessions with a request first, then idle ones, and new clients if places are scarce.
+//! Orders the logins after a change of server: clients that wait come first, and idle sessions follow. A new client waits only if it
+//! could take the place of an existing session.
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Sessions;
-use crate::routes::{Port, Routes};
+use super::programs::Key;
+use crate::login::Identity;
+use crate::routes::{Port, Routes, Server};
 
-/// Time for which sessions with a request have a new server to themselves.
+/// Time for which sessions with a request have a new server to themselves. Each idle session also gives way to other logins for at most
+/// this long, so a steady flow of them cannot keep it from its place.
 const IDLE_LOGIN_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of idle sessions that log in at a time.
 const MAX_IDLE_LOGINS: usize = 4;
 /// Maximum time for which a new client waits for them.
 const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A limit of connections is scarce below this multiple of the router's sessions, because other routers share it.
-const SCARCITY_FACTOR: usize = 4;
+/// Time between two counts for a new client that waits. Each count visits all sessions.
+const COUNT_INTERVAL: Duration = Duration::from_millis(100);
+/// The part of `max_connections` that is left to superusers, the agent, and control connections.
+const RESERVED_CONNECTIONS: i32 = 10;
 
+/// The limits of connections that apply to a login.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) server: i32,
+    pub(crate) database: Option<i32>,
+    pub(crate) role: Option<i32>,
+}
+
+/// Counts its owner until it is dropped.
+pub(crate) type Ticket = watch::Receiver<()>;
+
+/// Each array issues the tickets of the two ports.
 pub(super) struct Returns {
     logins: Semaphore,
-    /// Each session without a server holds a receiver of its port.
+    /// The sessions without a server.
     absent: [watch::Sender<()>; 2],
+    /// Those of them that have a request.
+    urgent: [watch::Sender<()>; 2],
+    /// The new clients that are logging in on a server.
+    new: [watch::Sender<()>; 2],
 }
 
 impl Default for Returns {
@@ -27,33 +51,93 @@ impl Default for Returns {
         Self {
             logins: Semaphore::new(MAX_IDLE_LOGINS),
             absent: Default::default(),
+            urgent: Default::default(),
+            new: Default::default(),
         }
     }
 }
 
 impl Returns {
-    /// Keeps a session's place until the result is dropped.
-    pub(super) fn reserve(&self, port: Port) -> watch::Receiver<()> {
+    /// Keeps a session's place.
+    pub(super) fn reserve(&self, port: Port) -> Ticket {
         self.absent[port as usize].subscribe()
     }
 
-    /// Waits until an idle session may log in.
+    /// Makes idle sessions give way.
+    pub(super) fn go_first(&self, port: Port) -> Ticket {
+        self.urgent[port as usize].subscribe()
+    }
+
+    /// Waits until an idle session may log in. It never does so on a server that is about to stop.
     pub(super) async fn turn(&self, routes: &Routes, port: Port) -> Option<SemaphorePermit<'_>> {
-        routes.ready_target(port).await;
-        tokio::time::sleep(IDLE_LOGIN_DELAY).await;
-        self.logins.acquire().await.ok()
+        loop {
+            routes
+                .ready_target(port)
+                .await
+                .wait_for_drain(Option::is_none)
+                .await;
+            routes.ready_target(port).await;
+            sleep(IDLE_LOGIN_DELAY).await;
+            let permit = self.logins.acquire().await.ok();
+            let _ = timeout(IDLE_LOGIN_DELAY, async {
+                self.urgent[port as usize].closed().await;
+                self.new[port as usize].closed().await;
+            })
+            .await;
+            let target = routes.target(port).now_or_never();
+            if target.is_some_and(|it| it.server.drain().is_none()) {
+                return permit;
+            }
+        }
     }
 }
 
 impl Sessions {
-    /// Waits until a new client cannot take the place of an existing session. `limit` is that of its server, role, or database.
-    pub(crate) async fn wait_for_returns(&self, port: Port, limit: usize) {
-        if limit < SCARCITY_FACTOR * self.entries.lock().len() {
-            let _ = tokio::time::timeout(
-                NEWCOMER_TIMEOUT,
-                self.returns.absent[port as usize].closed(),
-            )
-            .await;
+    /// Waits until a new client cannot take the place of an existing session.
+    pub(crate) async fn take_place(
+        &self,
+        client: &Identity,
+        server: &Server,
+        limits: Limits,
+    ) -> Ticket {
+        let (port, deadline) = (client.port as usize, Instant::now() + NEWCOMER_TIMEOUT);
+        while self.returns.absent[port].receiver_count() > 0
+            && self.shortage(client, server, limits) > Some(0)
+            && Instant::now() < deadline
+        {
+            sleep(COUNT_INTERVAL).await;
         }
+        self.returns.new[port].subscribe()
+    }
+
+    pub(crate) fn has_spare_place(
+        &self,
+        client: &Identity,
+        server: &Server,
+        limits: Limits,
+    ) -> bool {
+        self.shortage(client, server, limits).is_none()
+    }
+
+    /// If the sessions need all places under one of the limits, returns how many of these sessions have no backend.
+    fn shortage(&self, client: &Identity, server: &Server, limits: Limits) -> Option<usize> {
+        // The roles and databases of these sessions are not known, so they count under each limit.
+        let others = match client.port {
+            Port::Primary => server.report.lock().other_sessions,
+            Port::Read => 0,
+        };
+        let others = others.saturating_add(self.returns.new[client.port as usize].receiver_count());
+        let entries = self.entries.lock();
+        let under = |limit: Option<i32>, applies: &dyn Fn(&Key) -> bool| {
+            let places = usize::try_from(limit?).unwrap_or(0).saturating_sub(others);
+            let sessions = entries
+                .values()
+                .filter(|it| it.program.key.port == client.port && applies(&it.program.key));
+            (sessions.clone().count() >= places)
+                .then(|| sessions.filter(|it| it.backend.lock().is_none()).count())
+        };
+        under(Some(limits.server - RESERVED_CONNECTIONS), &|_| true)
+            .max(under(limits.database, &|it| it.database == client.database))
+            .max(under(limits.role, &|it| it.user == client.user))
     }
 }

@@ -9,7 +9,9 @@ use super::script::{Reply, Row, Script};
 use super::statements::has_literal;
 
 // The client's `search_path` is in effect, so every name and operator has its schema.
-const SETTINGS: &str = "WITH listed AS (SELECT name, setting, source FROM pg_catalog.pg_settings)
+const SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source OPERATOR(pg_catalog.=) 'session'";
+/// A backend needs more time to plan this query, so only sessions with custom settings use it.
+const SETTINGS_WITH_CUSTOM: &str = "WITH listed AS (SELECT name, setting, source FROM pg_catalog.pg_settings)
     SELECT name, setting FROM listed WHERE source OPERATOR(pg_catalog.=) 'session'
     UNION ALL SELECT custom, pg_catalog.current_setting(custom, true) FROM pg_catalog.unnest($1::pg_catalog.text[]) AS custom
     WHERE NOT EXISTS (SELECT FROM listed WHERE pg_catalog.lower(name) OPERATOR(pg_catalog.=) custom)
@@ -77,7 +79,13 @@ impl Snapshot {
         ] {
             script.run(sql, &[]);
         }
-        script.run(SETTINGS, &[format!("{{{}}}", names.join(",")).as_bytes()]);
+        match names {
+            [] => script.run(SETTINGS, &[]),
+            _ => script.run(
+                SETTINGS_WITH_CUSTOM,
+                &[format!("{{{}}}", names.join(",")).as_bytes()],
+            ),
+        }
         script.run(STATEMENTS, &[]);
         script.run(OBSTACLES, &[]);
         script.roll_back();

@@ -226,6 +226,10 @@ impl Topology {
         self.members.get_mut(name)?.run.as_mut()
     }
 
+    pub(crate) fn drain(&self, name: &str) -> Option<DrainNotice> {
+        self.members.get(name)?.drain()
+    }
+
     pub(crate) fn is_stopping(&self, name: &str) -> bool {
         self.members.get(name).is_some_and(|it| it.is_stopping)
     }

@@ -1,0 +1,133 @@
+//! Reads the state of idle sessions and ends their backends before a planned stop, while no request is held yet.
+//!
+//! A released session is in the middle of an ordinary move. With its next request, or if the stop is cancelled, it logs in on the same
+//! server again. So a session keeps its backend unless it can both move and return.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use primacy_model::routing::{DrainNotice, DrainPhase};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::link::Link;
+use super::{Halt, Session, Sessions};
+use crate::Router;
+use crate::routes::{Order, Server};
+
+/// Time without a request after which a session counts as idle. A session that is used more often would only log in again.
+const RELEASE_DELAY: Duration = Duration::from_millis(500);
+/// Time between two sweeps, while the drain waits for a long transaction or another router.
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of sessions that are visited at a time. The server still has its usual load.
+const MAX_VISITS: usize = 4;
+/// Maximum time for which a sweep waits for one session, which may just have become busy.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A sweep's request to one session.
+pub(super) struct Visit {
+    sweep_began: Instant,
+    ends_backend: bool,
+    /// The sweep continues when this is dropped.
+    _done: oneshot::Sender<()>,
+}
+
+/// The sweeps over one server's sessions before one hold. They end when this is dropped.
+pub(crate) struct Sweeps {
+    notice: DrainNotice,
+    has_swept: watch::Receiver<bool>,
+    _task: JoinSet<()>,
+}
+
+impl Sweeps {
+    /// Starts, continues, or ends the sweeps, as the server's drain requires.
+    pub(crate) fn follow(
+        running: Option<Self>,
+        router: &Arc<Router>,
+        server: Arc<Server>,
+    ) -> Option<Self> {
+        let notice = waiting_drain(&server)?;
+        if let Some(running) = running.filter(|it| it.notice == notice) {
+            return Some(running);
+        }
+        let (sender, has_swept) = watch::channel(false);
+        let (router, mut task) = (router.clone(), JoinSet::new());
+        task.spawn(async move {
+            loop {
+                router.sessions.sweep(&server).await;
+                sender.send_replace(true);
+                sleep(SWEEP_INTERVAL).await;
+            }
+        });
+        Some(Self {
+            notice,
+            has_swept,
+            _task: task,
+        })
+    }
+
+    /// Waits for the end of the first sweep.
+    pub(crate) async fn swept(&mut self) {
+        let _ = self.has_swept.wait_for(|it| *it).await;
+    }
+}
+
+fn waiting_drain(server: &Server) -> Option<DrainNotice> {
+    server.drain().filter(|it| it.phase == DrainPhase::Wait)
+}
+
+impl Sessions {
+    /// Reads all states first, which takes most of the time. The later the backends end, the fewer sessions return before the hold.
+    async fn sweep(&self, server: &Server) {
+        let sweep_began = Instant::now();
+        for ends_backend in [false, true] {
+            let entries: Vec<_> = self.entries.lock().values().cloned().collect();
+            stream::iter(entries)
+                .for_each_concurrent(MAX_VISITS, |entry| async move {
+                    if entry.is_on(server)
+                        && server.order(entry.program.key.port) == Order::Relay
+                        && entry.idle_time(self.micros(Instant::now())) >= RELEASE_DELAY
+                    {
+                        let (_done, ended) = oneshot::channel();
+                        *entry.visit.lock() = Some(Visit {
+                            sweep_began,
+                            ends_backend,
+                            _done,
+                        });
+                        entry.visited.notify_one();
+                        let _ = timeout(VISIT_TIMEOUT, ended).await;
+                    }
+                })
+                .await;
+        }
+    }
+}
+
+impl Session {
+    /// Does what a sweep requests at a boundary, and returns whether the session leaves its server. The request may be outdated.
+    pub(super) async fn receive(&mut self, link: &mut Link, visit: &Visit) -> Result<bool, Halt> {
+        if waiting_drain(&link.server).is_none()
+            || self.idle_since.elapsed() < RELEASE_DELAY
+            || !self.requests.kept.is_empty()
+        {
+            return Ok(false);
+        }
+        // One comparison of the routines serves all sessions that have run nothing since.
+        let since = visit.sweep_began.max(self.idle_since);
+        let can_move = self
+            .settle(link, Order::Leave { lags: false }, since)
+            .await?;
+        let (state, program) = (&self.tracker.exchange.state, &self.entry.program);
+        let must_stay = state.is_active
+            || state.awaits_id
+            || program.has_holder()
+            || program.lost_locks() > self.lost_locks;
+        if !visit.ends_backend || !can_move || must_stay {
+            return Ok(false);
+        }
+        let can_return = self.identity.can_return(&self.router, &link.server);
+        Ok(timeout(VISIT_TIMEOUT, can_return).await.unwrap_or(false))
+    }
+}
