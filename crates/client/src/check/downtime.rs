@@ -1,4 +1,4 @@
-//! What replay lag and failsafe promises add to the time without writes.
+//! What replay lag, failsafe promises, and the routers' sessions add to the time without writes.
 
 use std::time::Duration;
 
@@ -111,6 +111,14 @@ impl Facts<'_> {
         Some(ReplayDelay { catch_up, ..delay })
     }
 
+    /// Returns the time for which the routers would hold their clients before the primary has stopped. It is rounded down, because
+    /// [`Forecast::PROMOTION_TIME`] allows for a few sessions.
+    fn hold_time(&self) -> Duration {
+        let leader = self.cluster.leader_name().and_then(|it| self.of(it));
+        let routers = leader.into_iter().flat_map(|it| &it.routers);
+        Duration::from_secs(routers.map(|it| it.hold_ms).fold(0, u64::saturating_add) / 1000)
+    }
+
     /// `standbys` are the members that could confirm commits, if the candidate needs one.
     pub(super) fn switchover_time(
         &self,
@@ -122,7 +130,7 @@ impl Facts<'_> {
         let usual = match standbys.is_none_or(|it| it.iter().any(is_ready)) {
             true => Forecast::PROMOTION_TIME,
             false => Forecast::PROMOTION_TIME + REJOIN_TIME,
-        };
+        } + self.hold_time();
         let replay = match self.switchover_delay(candidate) {
             Some(ReplayDelay {
                 catch_up: Some(_), ..

@@ -6,9 +6,9 @@
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
-use primacy_model::{HistoryEntry, MemberName};
+use primacy_model::{HistoryEntry, JournalEvent, MemberName};
 
-use super::doubts::Doubt;
+use super::doubts::{Doubt, agree};
 use super::evidence::LeadershipEnd;
 use super::losses::Loss;
 use super::restarts::restarts;
@@ -16,6 +16,8 @@ use crate::history::{MergedJournal, span};
 
 /// Maximum difference between the times that `/history` and a journal have for one promotion.
 const HISTORY_MARGIN: SignedDuration = SignedDuration::from_secs(60);
+/// Maximum time from the end of a drain to the stop. After that, routers end their hold.
+const DRAIN_MAX_AGE: SignedDuration = SignedDuration::from_secs(5);
 
 /// The end of one leadership, and the start of the next. A restart of the primary counts as a change to the same member.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -139,7 +141,35 @@ impl LeaderChange {
                 .collect();
             changes.push(change);
         }
+        for change in changes.iter_mut().filter(|it| it.is_planned) {
+            change.include_hold(journal);
+        }
         changes
+    }
+
+    /// Moves the start back to the time from which the routers have held their clients.
+    fn include_hold(&mut self, journal: &MergedJournal) {
+        let earlier = journal.slice(Timestamp::MIN, self.noticed).iter().rev();
+        let since = earlier
+            .filter(|it| Some(&it.member) == self.from.as_ref())
+            .take_while(|it| {
+                self.began.duration_since(it.at) < DRAIN_MAX_AGE
+                    && !matches!(
+                        it.event,
+                        Some(JournalEvent::StopPostponed | JournalEvent::ServerStarted)
+                    )
+            })
+            .find_map(|it| match it.event {
+                Some(JournalEvent::Drained { held }) => it.at.checked_sub(held).ok(),
+                _ => None,
+            });
+        if let Some(since) = since.filter(|it| *it < self.began) {
+            // Direct clients may have committed during the hold.
+            if !agree(since, Some(self.began)) {
+                self.doubt.get_or_insert(Doubt::Start);
+            }
+            self.began = since;
+        }
     }
 
     /// Adds the promotions that only `/history` has: those of Patroni, and those older than the journals.

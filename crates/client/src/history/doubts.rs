@@ -61,6 +61,6 @@ impl Signs {
     }
 }
 
-fn agree(one: Timestamp, other: Option<Timestamp>) -> bool {
+pub(super) fn agree(one: Timestamp, other: Option<Timestamp>) -> bool {
     other.is_some_and(|it| it.duration_since(one).abs() <= AGREEMENT_MARGIN)
 }

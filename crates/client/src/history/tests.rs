@@ -85,6 +85,31 @@ fn each_cause_has_its_sentence() {
 }
 
 #[test]
+fn a_planned_outage_includes_the_hold_of_the_routers() {
+    for (between, began) in [
+        (JournalEvent::Problem, 5),
+        (JournalEvent::StopPostponed, 10),
+    ] {
+        let held = SignedDuration::from_secs(3);
+        let events = [
+            (0, JournalEvent::Writable),
+            (8, JournalEvent::Drained { held }),
+            (9, between),
+            (10, JournalEvent::Unwritable { is_planned: true }),
+            (11, JournalEvent::Writable),
+        ];
+        let records = events.map(|(second, event)| {
+            let at = Timestamp::from_second(second).unwrap();
+            let mut record = JournalRecord::event(at, "a".into(), "x");
+            (record.leader, record.event) = (Some("a".into()), Some(event));
+            record
+        });
+        let changes = LeaderChange::of_journal(&MergedJournal::new(records.into()));
+        assert_eq!(changes[0].began.as_second(), began);
+    }
+}
+
+#[test]
 fn an_outage_without_another_leader_is_a_change_too() {
     let sentence = |lines| changes(lines)[0].sentence();
     assert!(sentence("5000|b||no member leads").ends_with("No successor is recorded."));
