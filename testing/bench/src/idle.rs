@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use primacy_testkit::store::Store;
-use primacy_testkit::{Pid, TestCluster, sql};
+use primacy_testkit::{Agent, Pid, TestCluster, sql};
 
 /// Time without new WAL after which a server is idle, and the members have published their final positions.
 const REST: Duration = Duration::from_secs(25);
@@ -21,6 +21,9 @@ pub(crate) struct Idle {
     pub(crate) resident_mb: f64,
     pub(crate) threads: f64,
     pub(crate) cpu_ms_per_second: f64,
+    /// These two concern only the primary.
+    pub(crate) host_cpu_ms_per_second: f64,
+    pub(crate) logins_per_hour: f64,
     pub(crate) wakeups_per_second: f64,
     pub(crate) store_requests_per_minute: f64,
 }
@@ -54,6 +57,14 @@ pub(crate) async fn watch(cluster: &TestCluster, period: Duration) -> Result<Idl
         .filter_map(|agent| agent.pid())
         .collect();
     wait_rest(cluster).await?;
+    let primary = &cluster.agents[cluster.leader().await?];
+    let session = sql::connect(primary.postgres_port, "bench").await?;
+    // PostgreSQL 13 does not count them.
+    let logins = async || {
+        let row = session.query_one("SELECT sum(sessions)::float8 FROM pg_stat_database", &[]);
+        row.await.map_or(f64::NAN, |row| row.get::<_, f64>(0))
+    };
+    let (logins_before, host_before) = (logins().await, host_cpu_ms(primary));
     let before = counters(&pids)?;
     let store_requests_per_minute = store_load(&cluster.store, period).await?;
     let after = counters(&pids)?;
@@ -68,6 +79,8 @@ pub(crate) async fn watch(cluster: &TestCluster, period: Duration) -> Result<Idl
         resident_mb: mean("VmRSS")? / 1024.0,
         threads: mean("Threads")?,
         cpu_ms_per_second: (after.cpu_ms - before.cpu_ms) / agents / seconds,
+        host_cpu_ms_per_second: (host_cpu_ms(primary) - host_before) / seconds,
+        logins_per_hour: (logins().await - logins_before) / seconds * 3600.0,
         wakeups_per_second: (after.wakeups - before.wakeups) / agents / seconds,
         store_requests_per_minute,
     })
@@ -101,6 +114,17 @@ pub(crate) async fn wait_rest(cluster: &TestCluster) -> Result<()> {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())
+}
+
+/// Returns the CPU time of all processes of a member, and of their children that have ended.
+fn host_cpu_ms(member: &Agent) -> f64 {
+    let node = member.node();
+    let ticks = node.agent.union(&node.server).filter_map(|pid| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let times = stat.rsplit(')').next()?.split_whitespace().skip(11).take(4);
+        times.map(|it| it.parse::<f64>().ok()).sum::<Option<f64>>()
+    });
+    ticks.sum::<f64>() * 10.0
 }
 
 fn counters(pids: &[Pid]) -> Result<Counters> {

@@ -106,6 +106,9 @@ struct Options {
     /// Measure the router beside HAProxy and PgBouncer instead: --faults runs, of --load seconds for each load
     #[arg(long)]
     router: bool,
+    /// Measure outages with many sessions and many files instead, --faults times each. Takes --only. Needs root
+    #[arg(long)]
+    sizes: bool,
 }
 
 impl Options {
@@ -143,6 +146,9 @@ async fn main() -> Result<()> {
     }
     if options.outages > 0 {
         return targets::measure(&options).await;
+    }
+    if options.sizes {
+        return router::sizes::measure(&options).await;
     }
     if options.router {
         return router::measure(&options).await;
@@ -189,6 +195,18 @@ async fn measure(
         "ms/s",
         Better::Less,
         idle.cpu_ms_per_second,
+    );
+    add(
+        "idle primary: CPU with PostgreSQL",
+        "ms/s",
+        Better::Less,
+        idle.host_cpu_ms_per_second,
+    );
+    add(
+        "idle primary: logins",
+        "/h",
+        Better::Less,
+        idle.logins_per_hour,
     );
     add(
         "idle agent: wake-ups",

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
+use primacy_testkit::pool::{Habit, Pool};
 use primacy_testkit::router::NETWORK_RULES;
 use primacy_testkit::transactions::Transactions;
 use primacy_testkit::{
@@ -71,6 +72,9 @@ struct Options {
     /// raft or etcd3; with three members also etcd, consul, zookeeper, or kubernetes
     #[arg(long, value_parser = |name: &str| StoreKind::of_section(name).ok_or("unknown store"))]
     store: Option<StoreKind>,
+    /// The number of further sessions behind the router. Each sends a query about every ten seconds
+    #[arg(long, default_value_t = 0)]
+    sessions: usize,
 }
 
 #[derive(Debug, Subcommand)]
@@ -145,7 +149,14 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
         patroni,
         ..Record::default()
     };
-    let outcome = disturb(&mut cluster, &writers, &schedule, &mut record).await;
+    let outcome = disturb(
+        &mut cluster,
+        &writers,
+        &schedule,
+        options.sessions,
+        &mut record,
+    )
+    .await;
     let result = check::commits(&cluster, writers, &record, outcome).await;
     if result.is_err() {
         log(&format!("seed {seed} FAILED: {settings}"));
@@ -165,6 +176,7 @@ async fn disturb(
     cluster: &mut TestCluster,
     writers: &[Writer],
     schedule: &[Vec<Fault>],
+    sessions: usize,
     record: &mut Record,
 ) -> Result<Outcome> {
     cluster.start_all()?;
@@ -172,6 +184,7 @@ async fn disturb(
         .await
         .context("the new cluster does not start")?;
     let router = Router::start_with(cluster, json!({"commit_outcome": true})).await?;
+    let pool = Pool::start(&[router.port], sessions, Habit::IDLE).await?;
     let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
     clients.allows_losses = !cluster.synchronous;
     let observer = Observer::start(cluster, router.port).await?;
@@ -183,6 +196,13 @@ async fn disturb(
             "healed {:.1} s after burst {number}",
             healing.as_secs_f64()
         ));
+        if sessions > 0 {
+            let (failed, slowest) = pool.take();
+            log(&format!(
+                "{failed} queries of the pool failed, and the slowest took {:.1} s",
+                slowest.as_secs_f64()
+            ));
+        }
         longest_healing = longest_healing.max(healing);
         clients.wait_progress(2).await?;
     }
@@ -256,7 +276,7 @@ fn configure(
     ];
 
     // Each commit that waits beyond its writer's timeout keeps a connection.
-    let parameters = json!({"parameters": {"max_connections": 100}});
+    let parameters = json!({"parameters": {"max_connections": 100 + options.sessions}});
     let mut builder =
         TestCluster::builder(store, std::env::current_exe()?.with_file_name("primacy"))
             .on_network()

@@ -21,7 +21,9 @@ const SERVER_MEGABYTES: u32 = 300;
 const SPARE_INODES: u64 = 32;
 
 /// The inodes of an ext4 image: enough for several small data directories, and few enough to use them up at once.
-const IMAGE_INODES: &str = "8192";
+const IMAGE_INODES: u32 = 8192;
+/// An image of at least this size is meant for many files, and has one inode for each 16 kB.
+pub const LARGE_MEGABYTES: u32 = 9000;
 
 /// A disk that stays mounted until its scratch directory is dropped.
 #[derive(Clone, Debug)]
@@ -48,7 +50,15 @@ impl Disk {
         File::create_new(&image)
             .and_then(|file| file.set_len(u64::from(megabytes) << 20))
             .with_context(|| format!("cannot create {}", image.display()))?;
-        run("mkfs.ext4", &["-q", "-F", "-N", IMAGE_INODES], &image)?;
+        let inodes = match megabytes {
+            LARGE_MEGABYTES.. => megabytes * 64,
+            _ => IMAGE_INODES,
+        };
+        run(
+            "mkfs.ext4",
+            &["-q", "-F", "-N", &inodes.to_string()],
+            &image,
+        )?;
         let mut disk = Self::mount_as(&["-o", "loop", &image.to_string_lossy()], path, account)?;
         disk.image = Some(image);
         // initdb requires an empty directory, and the servers require a private one.

@@ -28,6 +28,7 @@ mod logs;
 pub mod network;
 pub mod openapi;
 pub mod patroni;
+pub mod pool;
 pub mod ports;
 pub mod processes;
 pub mod programs;

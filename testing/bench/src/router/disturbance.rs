@@ -20,31 +20,31 @@ const CONNECTIONS: usize = 20;
 /// Time between two transactions of a connection, so that 20 of them commit up to 200 per second.
 const THINKING_DELAY: Duration = Duration::from_millis(100);
 /// Time between the attempts of a direct client, which stands for the cluster's own outage.
-const DIRECT_DELAY: Duration = Duration::from_millis(10);
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const DIRECT_DELAY: Duration = Duration::from_millis(10);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const FAULTS: [&str; 3] = ["switchover", "restart", "host lost"];
 
 #[derive(Default)]
-struct Tally {
-    failed: u32,
+pub(super) struct Tally {
+    pub(super) failed: u32,
     reconnects: u32,
     /// The longest time that one connection needed for a row, including its failed attempts.
     longest_wait: Duration,
     /// The longest time without a commit on any connection.
-    outage: Duration,
+    pub(super) outage: Duration,
     /// The time at which each connection sent its last acknowledged row.
     sent: Vec<Option<Instant>>,
     last_commit: Option<Instant>,
 }
 
 /// Busy connections that use the same way to the primary.
-struct Group {
+pub(super) struct Group {
     tally: Arc<Mutex<Tally>>,
     _tasks: JoinSet<()>,
 }
 
 impl Group {
-    fn start(ports: &[u16], delay: Duration) -> Self {
+    pub(super) fn start(ports: &[u16], delay: Duration) -> Self {
         let tally = Arc::new(Mutex::new(Tally {
             sent: vec![None; ports.len()],
             ..Tally::default()
@@ -61,7 +61,7 @@ impl Group {
     }
 
     /// Waits until `count` connections have committed a row that they sent after this call.
-    async fn wait_progress(&self, count: usize) -> Result<()> {
+    pub(super) async fn wait_progress(&self, count: usize) -> Result<()> {
         let since = Some(Instant::now());
         wait_until("commits", RECOVERY_TIMEOUT, async || {
             ensure!(
@@ -78,7 +78,7 @@ impl Group {
         .await
     }
 
-    fn take(&self) -> Tally {
+    pub(super) fn take(&self) -> Tally {
         let mut tally = self.tally.lock();
         let next = Tally {
             sent: tally.sent.clone(),

@@ -4,6 +4,7 @@ mod answers;
 mod cost;
 mod disturbance;
 mod peers;
+pub(crate) mod sizes;
 
 use anyhow::Result;
 
