@@ -139,7 +139,9 @@ impl Server {
             clients.push(WalsenderClient::connect(source, &settings.replication, deadline).await?);
         }
         drop(clients);
-        match self.space_problem(source, deadline).await {
+        // The steps after this optional one need the other half of the time.
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        match self.space_problem(source, halfway).await {
             Ok(Some(problem)) => Err(Error::NotPossible(problem)),
             Ok(None) => Ok(()),
             // Millions of files take long to measure, and the role may not be allowed to ask.

@@ -22,8 +22,8 @@ use crate::process::command::Run;
 use crate::sql::connection::literal;
 use crate::{Error, OperationLimit, Server, Settings};
 
-/// Maximum time to delete the scratch clusters, also after the checks' own deadline.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum time to delete the scratch clusters, also after the checks' own deadline. They have two files for each of the member's.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The outage in relation to the rehearsed pg_upgrade. Packing and staging also grow with the number of relations.
 const ESTIMATE_FACTOR: f64 = 1.4;
 /// Seconds of the outage that do not depend on the schema: the stop, the commit, and the start.

@@ -9,6 +9,7 @@ use primacy_model::{Cluster, Timeline};
 use primacy_postgres::Error;
 use primacy_postgres::backup::{ArchiveReader, Repository, RestorePlan, Target, utc};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::Failure;
 use crate::cli::Options;
@@ -329,13 +330,18 @@ async fn wait_archived(
     let waiting = format!(
         "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND name <= '{file}.ready'"
     );
+    // A backlog may take any time, so only a standstill ends the wait.
+    let (mut last, mut changed_at) = (String::new(), Instant::now());
     progress
-        .wait(Some(AGENT_TIMEOUT), async || {
+        .wait(None, async || {
             let count = value(session, &waiting).await?;
-            Ok(Probe::ready_if(
-                count == "0",
-                format!("{count} WAL files wait for the archive"),
-            ))
+            let obstacle = format!("{count} WAL files wait for the archive");
+            if count != last {
+                (last, changed_at) = (count, Instant::now());
+            } else if changed_at.elapsed() > AGENT_TIMEOUT {
+                refuse!("{obstacle}. When that is corrected, run the command again");
+            }
+            Ok(Probe::ready_if(last == "0", obstacle))
         })
         .await
 }
