@@ -4,6 +4,7 @@ pub(crate) mod backup_label;
 pub(crate) mod control;
 pub(crate) mod copy_marker;
 pub(crate) mod directories;
+pub(crate) mod flush;
 pub(crate) mod read_only;
 pub(crate) mod transfer;
 pub(crate) mod unfinished;

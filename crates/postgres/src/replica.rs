@@ -10,6 +10,7 @@ use primacy_model::ReplicaMethod;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::places::linked_directories;
 use crate::config::pgpass;
 use crate::data::transfer::{self, Transfer};
 use crate::data::unfinished::Unfinished;

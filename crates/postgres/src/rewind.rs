@@ -11,6 +11,7 @@ use std::time::Duration;
 use primacy_model::{ControlState, SystemIdentifier, chain};
 use tokio::time::Instant;
 
+use crate::data::flush;
 use crate::data::transfer::Transfer;
 use crate::data::unfinished::Unfinished;
 use crate::process::command::Run;
@@ -306,7 +307,7 @@ impl Server {
         }
     }
 
-    /// Runs pg_rewind. Sets `writes` when pg_rewind starts to modify the data directory.
+    /// Runs pg_rewind, and makes its changes durable. Sets `writes` when pg_rewind starts to modify the data directory.
     async fn run_rewind(
         &self,
         source: &RewindSource,
@@ -342,7 +343,7 @@ impl Server {
         }
         let run = run
             .args(&options.arguments)
-            .arg("--progress")
+            .args(["--progress", "--no-sync"])
             .arg("-D")
             .arg(&settings.data_dir)
             .arg(format!("--source-server={dsn}"))
@@ -363,10 +364,15 @@ impl Server {
         let nothing = [&output.stdout, &output.stderr]
             .iter()
             .any(|text| text.contains("no rewind required"));
-        Ok(match nothing {
-            true => Rewound::NothingToDo,
-            false => Rewound::Yes,
-        })
+        if nothing {
+            return Ok(Rewound::NothingToDo);
+        }
+        // This must precede the removal of the marker: after a power cut, nothing else would show that writes are missing.
+        if !options.arguments.iter().any(|it| it == "--no-sync") {
+            self.in_data_dir("flushing the data", until.deadline, flush::data_directory)
+                .await?;
+        }
+        Ok(Rewound::Yes)
     }
 
     /// Returns the first of these read-only files that the source has too. pg_rewind fails on those, and removes the others.

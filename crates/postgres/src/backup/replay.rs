@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::copy::LOG;
 use super::{ReplayEnd, RestorePlan, RestoredCopy, WalFile};
+use crate::data::flush;
 use crate::process::isolation::PrivateDirectory;
 use crate::{Error, Settings, read_lossy};
 
@@ -104,6 +105,11 @@ impl Replay {
                 .unwrap_or(0)
                 .max(MIN_PREPARED_TRANSACTIONS);
             command.arg(format!("--max_prepared_transactions={prepared}"));
+            command.args(flush::recovery_arguments(
+                &copy.data(),
+                plan.backup.major,
+                settings,
+            ));
             let output = File::create(&log)?;
             command
                 .current_dir("/")

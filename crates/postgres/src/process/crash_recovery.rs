@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::config::files;
+use crate::data::flush;
 use crate::process::command::Run;
 use crate::process::stale_lock;
 use crate::{CommandError, Error, OperationLimit, RaisedParameter, Server, read_lossy};
@@ -39,18 +40,20 @@ impl Server {
         until: &OperationLimit,
     ) -> Result<(), Error> {
         let settings = self.settings();
-        let keep_wal = match self.binaries_version(until.deadline).await? {
+        let major = self.binaries_version(until.deadline).await?;
+        let keep_wal = match major {
             ..13 => "wal_keep_segments=1000000000",
             _ => "wal_keep_size=1000000000",
         };
-        let data_dir = settings.data_dir.clone();
-        let (options, stale) = self
+        let (data_dir, configured) = (settings.data_dir.clone(), settings.clone());
+        let (options, sync_method, stale) = self
             .disk("preparing crash recovery", until.deadline, move || {
                 for name in ["standby.signal", "recovery.signal"] {
                     files::remove(&data_dir.join(name))?;
                 }
                 Ok((
                     postmaster_options(&data_dir),
+                    flush::recovery_arguments(&data_dir, major, &configured),
                     stale_lock::in_pid_file(&data_dir),
                 ))
             })
@@ -70,6 +73,7 @@ impl Server {
             .args(["--single", "-D"])
             .arg(&settings.data_dir)
             .args(options)
+            .args(sync_method)
             .args(older.iter().map(RaisedParameter::argument))
             // The configuration file may name the directory from which the data was moved.
             .arg("-c")

@@ -14,6 +14,7 @@ use primacy_model::{ReplicaMethod, SystemIdentifier};
 use tokio::time::Instant;
 
 use crate::data::copy_marker::{forget, record, recorded};
+use crate::data::flush;
 use crate::data::wipe::{linked, rename_aside};
 use crate::sql::connection::Connection;
 use crate::sql::conninfo::Conninfo;
@@ -121,18 +122,8 @@ impl Server {
 
     /// Flushes the file systems of the data. Unlike PostgreSQL's programs, an operator's script may not sync what it writes.
     pub(crate) async fn flush_data(&self, deadline: Instant) -> Result<(), Error> {
-        self.in_data_dir("flushing the data", deadline, |data_dir| {
-            for path in linked_directories(data_dir)
-                .into_iter()
-                .chain([data_dir.into()])
-            {
-                File::open(&path)
-                    .and_then(|directory| Ok(rustix::fs::syncfs(directory)?))
-                    .map_err(Error::file("flush", path))?;
-            }
-            Ok(())
-        })
-        .await
+        self.in_data_dir("flushing the data", deadline, flush::file_systems)
+            .await
     }
 
     pub(super) async fn tablespace_locations(
@@ -202,7 +193,7 @@ pub(super) fn mapped(arguments: &[String], locations: Vec<String>) -> Vec<PathBu
 }
 
 /// The directories that links in a data directory lead to: its tablespaces and its WAL directory.
-pub(super) fn linked_directories(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn linked_directories(data_dir: &Path) -> Vec<PathBuf> {
     let tablespaces = read_dir(data_dir.join("pg_tblspc"))
         .into_iter()
         .flatten()

@@ -7,14 +7,12 @@ use super::Cancellation;
 use crate::data::directories::{
     CLUSTER_ENTRIES, entries, exists, mount_within, name, resolve, sync,
 };
+use crate::data::flush;
 use crate::{ControlFile, Error};
 
 pub(super) const CONTROL: &str = "global/pg_control";
 /// The name that pg_upgrade gives to the old control file, so that the old version cannot start.
 pub(super) const DISABLED_CONTROL: &str = "global/pg_control.old";
-
-/// Threads that call fsync. They mostly wait, and a journaling file system serves concurrent calls with one commit.
-const SYNC_THREADS: usize = 32;
 
 /// The top-level files that describe the old server or its WAL.
 const OBSOLETE_ENTRIES: [&str; 12] = [
@@ -168,15 +166,7 @@ pub(super) fn require_absent(path: &Path) -> Result<(), Error> {
 
 /// Flushes these files and directories. Flushing the file system instead would wait for the writes of other programs.
 pub(super) fn sync_all(paths: &[PathBuf], cancellation: &Cancellation) -> Result<(), Error> {
-    let flush = |paths: &[PathBuf]| {
-        let mut paths = paths.iter();
-        paths.try_for_each(|path| cancellation.check().and_then(|()| sync(path)))
-    };
-    std::thread::scope(|scope| {
-        let chunks = paths.chunks(paths.len().div_ceil(SYNC_THREADS).max(1));
-        let threads: Vec<_> = chunks.map(|paths| scope.spawn(|| flush(paths))).collect();
-        threads.into_iter().try_for_each(joined)
-    })
+    flush::in_parallel(paths, |path| cancellation.check().and_then(|()| sync(path)))
 }
 
 pub(super) fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
