@@ -56,14 +56,20 @@ pub(crate) async fn unless_overloaded<T>(work: impl Future<Output = T>) -> Optio
     }
 }
 
-pub(crate) fn problem(name: &str) -> Option<Problem> {
-    is_overloaded().then(|| {
-        let text = format!(
+/// `saturation` is the result of [`primacy_postgres::Server::saturation`].
+pub(crate) fn problem(name: &str, saturation: Option<usize>) -> Option<Problem> {
+    let text = match is_overloaded() {
+        true => format!(
             "the CPU of {name} is overloaded, and its agent renews the leader lease late. Limit concurrent queries, set \
              LimitNICE=-15 in the agent's unit, or raise ttl"
-        );
-        Problem::new(ProblemKind::Overloaded, name, text)
-    })
+        ),
+        false => format!(
+            "the CPU of {name} is overloaded: {} processes of PostgreSQL compete for it, and the agent's queries time out. \
+             Limit concurrent queries",
+            saturation?
+        ),
+    };
+    Some(Problem::new(ProblemKind::Overloaded, name, text))
 }
 
 /// Keeps a connection to each member open, so that a failsafe request needs no TLS handshake.

@@ -3,6 +3,7 @@
 pub(crate) mod observe;
 pub(crate) mod probe;
 pub(crate) mod profile;
+mod saturation;
 pub(crate) mod standby_timeline;
 pub(crate) mod survey;
 pub(crate) mod trials;

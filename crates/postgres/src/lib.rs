@@ -40,12 +40,13 @@ pub use config::text_file::read_lossy;
 pub use config::transient::TransientSettings;
 pub use config::working_settings::start_error;
 pub use data::control::{ControlFile, parse_controldata};
+pub use data::flush::{SYNC_METHOD, can_recover_with_syncfs};
 pub use data::volumes;
 pub use data::wal_marker::WalMarker;
 pub use error::Error;
 pub use health::observe::ObserveOptions;
 pub use health::probe::responds_to_connections;
-pub use health::profile::MissingFile;
+pub use health::profile::{DatabaseScan, MissingFile};
 pub use health::survey::{
     AlteredParameter, Archiver, DiskSpace, InvalidLine, OutdatedCheckpoint, ReplayBlocker,
     RetainedWal, Survey,

@@ -115,6 +115,9 @@ pub(crate) struct Memory {
     pub(crate) primary_failover_slots: Vec<String>,
     /// The errors of the roles whose last login was refused.
     pub(crate) login_errors: IndexMap<LoginRole, crate::LoginError>,
+    pub(crate) logins: crate::sql::session::KnownLogins,
+    /// When the status query of a running server last failed.
+    pub(crate) unanswered_at: Option<Instant>,
 }
 
 /// How the files differ during a custom bootstrap.

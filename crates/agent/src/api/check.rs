@@ -7,6 +7,7 @@ use primacy_config::problems::of_own_parameters;
 use primacy_config::{DcsSection, GucMap};
 use primacy_dcs::StoreMemberState;
 use primacy_model::{Problem, State, StoreView};
+use primacy_postgres::DatabaseScan;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -81,6 +82,12 @@ impl Api {
             Some(Value::Object(parameters)) => Some(GucMap::from_object(parameters)),
             Some(_) => return Err(Answer::text(400, "parameters must be an object")),
         };
+        let scan = match (is_set("routine"), is_set("all_databases")) {
+            (true, _) => DatabaseScan::None,
+            (false, true) => DatabaseScan::All,
+            (false, false) => DatabaseScan::Brief,
+        };
+        let limit = TIMEOUT + profile::extra_time(scan);
         let tests = async {
             if parameters.is_none() && self.server.is_some() {
                 let deadline = Instant::now() + STEP_TIMEOUT;
@@ -101,10 +108,10 @@ impl Api {
                     }
                     Some(json!({"problems": problems}))
                 }
-                None => self.test(is_set("profile"), is_set("routine")).await,
+                None => self.test(is_set("profile"), scan).await,
             }
         };
-        match tokio::time::timeout(TIMEOUT, unless_overloaded(Box::pin(tests))).await {
+        match tokio::time::timeout(limit, unless_overloaded(Box::pin(tests))).await {
             Ok(Some(Some(document))) => Ok(Answer::json(200, document)),
             Ok(None) => Err(Answer::text(
                 503,
@@ -131,7 +138,8 @@ impl Api {
         problems.await.ok()
     }
 
-    async fn test(&self, with_profile: bool, is_routine: bool) -> Option<Value> {
+    async fn test(&self, with_profile: bool, scan: DatabaseScan) -> Option<Value> {
+        let is_routine = scan == DatabaseScan::None;
         let Some((server, configuration)) = self.server.as_ref().zip(self.configuration.as_ref())
         else {
             return Some(json!({"problems": self.monitored(None, is_routine).await?}));
@@ -143,10 +151,11 @@ impl Api {
             server,
             client: self.peers(),
             use_pg_rewind: section.use_pg_rewind,
+            is_routine,
         };
         let profile = async {
             match with_profile && status.state == State::Running {
-                true => Some(profile::collect(&status, server, section, !is_routine).await),
+                true => Some(profile::collect(&status, server, section, scan).await),
                 false => None,
             }
         };

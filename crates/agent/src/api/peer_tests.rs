@@ -26,6 +26,8 @@ pub(super) struct PeerTests<'a> {
     pub(super) server: &'a Server,
     pub(super) client: HttpClient,
     pub(super) use_pg_rewind: bool,
+    /// Omit the logins whose last success still counts.
+    pub(super) is_routine: bool,
 }
 
 impl PeerTests<'_> {
@@ -42,16 +44,16 @@ impl PeerTests<'_> {
     }
 
     async fn test(&self, member: &Member) -> ((MemberName, PeerContact), Option<Problem>) {
-        let contact = self
+        let (contact, inputs) = self
             .contact(member)
             .await
-            .unwrap_or_else(PeerContact::Unreached);
+            .unwrap_or_else(|error| (PeerContact::Unreached(error), None));
         let may_follow = !self.status.tags.nostream() && !member.data.tags.nofailover();
         let mut problem = None;
         if may_follow
             && !matches!(contact, PeerContact::Unreached(_))
             && let Some(started) = self.start_time(member).await
-            && let Some(found) = self.login_problem(member).await
+            && let Some(found) = self.login_problem(member, inputs).await
             && self.start_time(member).await == Some(started)
         {
             problem = Some(found);
@@ -60,7 +62,8 @@ impl PeerTests<'_> {
     }
 
     /// Sends a protected request that tests nothing, and so does not wait for the member's server. Patroni does not know it.
-    async fn contact(&self, member: &Member) -> Result<PeerContact, String> {
+    /// Also returns the member's [`Server::login_inputs`].
+    async fn contact(&self, member: &Member) -> Result<(PeerContact, Option<u64>), String> {
         let url = member
             .data
             .api_url
@@ -71,17 +74,14 @@ impl PeerTests<'_> {
         let request = self
             .client
             .request(Method::POST, &url, HeaderMap::new(), body, deadline());
-        Ok(
-            match request
-                .await
-                .map_err(|error| error.to_string())?
-                .status
-                .as_u16()
-            {
-                code @ (401 | 403) => PeerContact::Refused(code),
-                _ => PeerContact::Accepted,
-            },
-        )
+        let response = request.await.map_err(|error| error.to_string())?;
+        let inputs = response.json()["login_inputs"]
+            .as_str()
+            .and_then(|it| it.parse().ok());
+        Ok(match response.status.as_u16() {
+            code @ (401 | 403) => (PeerContact::Refused(code), None),
+            _ => (PeerContact::Accepted, inputs),
+        })
     }
 
     /// Returns when the member's server started, or `None` unless the member reports that it runs.
@@ -98,23 +98,27 @@ impl PeerTests<'_> {
         (is_member && status["state"] == "running").then(|| status["postmaster_start_time"].clone())
     }
 
-    async fn login_problem(&self, member: &Member) -> Option<Problem> {
+    async fn login_problem(&self, member: &Member, inputs: Option<u64>) -> Option<Problem> {
         let (name, other) = (&self.status.name, &member.name);
         let address = conninfo(&member.data.connection()?.into());
+        let (server, inputs) = (self.server, inputs.filter(|_| self.is_routine));
 
-        if let Some(error) = self.server.following_error(&address, deadline()).await {
+        let follow = Box::pin(async { server.following_error(&address, deadline()).await });
+        if let Some(error) = server
+            .try_login(&address, LoginRole::Replication, inputs, follow)
+            .await
+        {
             let text = format!(
                 "{name} could not follow {other}: {error}. Check postgresql.pg_hba of {other}, the password, and the firewall"
             );
             return Some(Problem::new(ProblemKind::CannotFollow, name, text).about(other));
         }
-        let error = self
-            .use_pg_rewind
-            .then(|| {
-                self.server
-                    .login_error_at(&address, LoginRole::Rewind, deadline())
-            })?
-            .await?;
+        if !self.use_pg_rewind {
+            return None;
+        }
+        let role = LoginRole::Rewind;
+        let rewind = Box::pin(async { server.login_error_at(&address, role, deadline()).await });
+        let error = server.try_login(&address, role, inputs, rewind).await?;
         Some(no_rewind(name, &error))
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use primacy_client::observe::facts::ALL_DATABASES_TIMEOUT;
 use primacy_config::local::Postgresql;
 use primacy_model::{ConnUrl, Problem, ProblemKind, Profile};
-use primacy_postgres::{MissingFile, Server};
+use primacy_postgres::{DatabaseScan, LoginRole, MissingFile, Server};
 use tokio::time::Instant;
 
 use super::{access, host};
@@ -15,20 +16,30 @@ use crate::upstream::conninfo;
 /// Maximum time for the profile. It is shorter than the time for all tests, whose results must not be lost with it.
 const PROFILE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Returns the time that a scan adds to the limits of a check.
+pub(super) fn extra_time(scan: DatabaseScan) -> Duration {
+    match scan {
+        DatabaseScan::All => ALL_DATABASES_TIMEOUT,
+        DatabaseScan::None | DatabaseScan::Brief => Duration::ZERO,
+    }
+}
+
 /// Returns the profile, or the reason why there is none.
 pub(super) async fn collect(
     status: &StatusSnapshot,
     server: &Server,
     section: &Postgresql,
-    with_databases: bool,
+    scan: DatabaseScan,
 ) -> (Result<Profile, String>, Vec<Problem>) {
     let deadline = Instant::now() + PROFILE_TIMEOUT;
     let own = status.conn_url.as_deref().and_then(ConnUrl::parse);
+    let is_routine = scan == DatabaseScan::None;
     let (found, addresses, misplaced) = tokio::join!(
-        server.profile(with_databases, deadline),
+        server.profile(scan, deadline + extra_time(scan)),
         addresses(status, own.as_ref()),
-        misplaced(status, server, own.as_ref(), deadline)
+        misplaced(status, server, own.as_ref(), is_routine, deadline)
     );
+    let deadline = (deadline + extra_time(scan)).min(Instant::now() + PROFILE_TIMEOUT);
     let mut problems = Vec::from_iter(misplaced);
     let (name, files) = (
         &status.name,
@@ -89,6 +100,7 @@ async fn misplaced(
     status: &StatusSnapshot,
     server: &Server,
     own: Option<&ConnUrl>,
+    is_routine: bool,
     deadline: Instant,
 ) -> Option<Problem> {
     let (name, own) = (&status.name, own?);
@@ -97,7 +109,14 @@ async fn misplaced(
         "another server responds at {}:{}, which {name} publishes as its own address. Correct postgresql.connect_address",
         own.host, own.port
     );
-    let is_elsewhere = server.is_elsewhere(&address, deadline).await?;
+    let inputs = server.login_inputs().filter(|_| is_routine);
+    // A failed login proves nothing, and must be repeated too.
+    let trial = async {
+        Some(server.is_elsewhere(&address, deadline).await).filter(|it| *it != Some(false))
+    };
+    let is_elsewhere = server
+        .try_login(&address, LoginRole::Replication, inputs, Box::pin(trial))
+        .await??;
     is_elsewhere.then(|| Problem::new(ProblemKind::Address, name, text))
 }
 

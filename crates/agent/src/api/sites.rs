@@ -56,9 +56,10 @@ impl Api {
                 .map(|it| test(server, it, trusts_caller)),
         )
         .await;
+        let inputs = server.login_inputs().map(|it| it.to_string());
         Ok(Answer::json(
             200,
-            json!({"problems": [], "upstreams": results}),
+            json!({"problems": [], "upstreams": results, "login_inputs": inputs}),
         ))
     }
 

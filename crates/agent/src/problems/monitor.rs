@@ -186,6 +186,10 @@ impl Monitor {
         is_check: bool,
     ) -> Facts {
         let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
+        // The expiry of a certificate changes no file.
+        if is_thorough || memory.list.found_at(ProblemKind::Expired).is_some() {
+            self.server.forget_logins();
+        }
         if is_thorough
             || memory.own_file.problem.is_some()
             || memory
@@ -259,13 +263,14 @@ impl Monitor {
         let (name, scope, wall) = (&status.name, &status.scope, Timestamp::now());
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let trials = self.server.write_trials().borrow().clone();
+        let saturation = self.server.saturation(deadline()).await;
         let mut findings = [
             of_store.clone(),
             cluster::problems(status, &effective.local),
             server::problems(status, &self.server, survey, disk.as_ref()),
             writes::problems(status, &trials),
             steps::problems(status),
-            Vec::from_iter(overload::problem(name)),
+            Vec::from_iter(overload::problem(name, saturation)),
             memory.certificates.problems(name, scope, wall),
             expiry::of_routers(scope, &self.routers.statuses(), wall),
             survey.map_or_else(Vec::new, |it| expiry::of_passwords(scope, it, wall)),
@@ -426,7 +431,14 @@ impl Monitor {
         if status.job.is_some() || memory.costly.as_ref().is_some_and(is_current) {
             return;
         }
-        self.server.test_each_login(deadline()).await;
+        // The probes repeat this test when it is due.
+        if memory
+            .costly
+            .as_ref()
+            .is_none_or(|it| it.postmaster != postmaster)
+        {
+            self.server.test_each_login(deadline()).await;
+        }
         if let Err(error) = self
             .server
             .look_for_update(wal.server_version, deadline())

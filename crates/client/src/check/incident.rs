@@ -249,6 +249,12 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 "Correct `postgresql.authentication` or `pg_hba`, then run `primacy reload`.";
             return Some(Incident::new(writes, happening, remedy));
         }
+        "unknown" if problem(document, ProblemKind::Overloaded).is_some() => {
+            return doubtful(
+                &format!("the CPU of {leader} is overloaded, and PostgreSQL responds late"),
+                "Limit concurrent queries.",
+            );
+        }
         "unknown" => {
             return doubtful(
                 &format!("PostgreSQL on {leader} does not respond to its agent"),

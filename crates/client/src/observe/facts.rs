@@ -24,6 +24,9 @@ use crate::{Error, Remote, Target, global_config};
 /// Maximum time for the status of a member. A failover would not wait longer for it either.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Maximum time for which an agent examines all its databases. It suffices for thousands.
+pub const ALL_DATABASES_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Maximum age of a member's status at the end of the trials. They take longer only if something hangs.
 const STATUS_MAX_AGE: Duration = Duration::from_secs(5);
 /// Minimum time of a response for which the agent has waited in vain for PostgreSQL.
@@ -40,6 +43,8 @@ pub enum Depth {
     /// Only the trials that cost little.
     Routine,
     Thorough,
+    /// Also the databases for which a thorough check has no time.
+    AllDatabases,
 }
 
 /// Runs the leader's regular check with the agent's own clients, and its view of the embedded store.
@@ -72,10 +77,18 @@ pub async fn failover_report_of(
     remote: &Remote,
     target: &Target,
 ) -> Result<(Cluster, Report), Error> {
+    failover_report_with(remote, target, Depth::Thorough).await
+}
+
+pub async fn failover_report_with(
+    remote: &Remote,
+    target: &Target,
+    depth: Depth,
+) -> Result<(Cluster, Report), Error> {
     let (began, mut is_first) = (Instant::now(), true);
     loop {
         let cluster = read_with_members(remote, target).await?;
-        let report = examine(remote, target, &cluster, None).await;
+        let report = judge(&collect(remote, target, &cluster, depth).await, None);
         let has_time = began.elapsed() <= settle_time(&global_config(&cluster));
         if !(report.is_changing() && has_time || report.is_outdated() && (has_time || is_first)) {
             return Ok((cluster, report.settled()));
@@ -325,8 +338,8 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
     let tests = request_tests(
         remote,
         member,
-        &json!({"profile": true, "routine": depth == Depth::Routine}),
-        REQUEST_TIMEOUT,
+        &json!({"profile": true, "routine": depth == Depth::Routine, "all_databases": depth == Depth::AllDatabases}),
+match depth { Depth::AllDatabases => REQUEST_TIMEOUT + ALL_DATABASES_TIMEOUT, Depth::Routine | Depth::Thorough => REQUEST_TIMEOUT, },
     )
     .await;
     let problems = match &tests {

@@ -595,6 +595,7 @@ fn arguments(command: &str) -> Vec<Arg> {
         CHECK => vec![
             cluster(),
             flag("json", "Print the result as JSON"),
+            flag("all-databases", "Test the extensions and collations of all databases, for up to ten minutes instead of three seconds"),
             file("haproxy", None, "Also test whether HAProxy with this file or directory would follow a failover; may be repeated")
                 .action(ArgAction::Append),
             group(),

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use primacy_client::check::{Failover, Report, judge};
 use primacy_client::observe::facts::{
-    Depth, RESPONSE_TIMEOUT, collect, failover_report_of, incident, read_with_members,
+    Depth, RESPONSE_TIMEOUT, collect, failover_report_with, incident, read_with_members,
 };
 use primacy_client::operations::pause::is_for_rekey;
 use primacy_client::{Error, Remote, Target};
@@ -91,7 +91,11 @@ async fn failover_report(context: &Context) -> Result<Report, Failure> {
     let files = context.options.texts("haproxy");
     let proxy = haproxy::Configuration::read(&files, &context.variables)?;
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
-    let (cluster, mut report) = match failover_report_of(&remote, &target).await {
+    let depth = match context.options.is_set("all-databases") {
+        true => Depth::AllDatabases,
+        false => Depth::Thorough,
+    };
+    let (cluster, mut report) = match failover_report_with(&remote, &target, depth).await {
         Err(Error::NoMajority(problem)) => {
             let local = context.local_member(&target);
             return Ok(Report {

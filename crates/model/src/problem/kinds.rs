@@ -114,7 +114,7 @@ kinds! {
         => "Remove the obstacle that the text names.";
     Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
         => "Run NTP on all hosts.";
-    Overloaded "member.overloaded" Warning: "Within the last minute, the leader renewed its lease late, because its agent got too little CPU time. The agent skips the tests of `check` meanwhile."
+    Overloaded "member.overloaded" Warning: "Within the last minute, a lack of CPU time made PostgreSQL miss a query of its agent, or made the leader renew its lease late. After a late renewal, the agent skips the tests of `check`."
         => "Limit concurrent queries, set `LimitNICE=-15` in the agent's unit, or raise `ttl`.";
     Promised "member.promised" Warning: "The member has given a failsafe promise, and does not take over before it ends."
         => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";

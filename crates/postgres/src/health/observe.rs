@@ -148,12 +148,20 @@ impl Server {
                 }
                 Err(error) => {
                     tracing::debug!("the status query got no answer: {error}");
-                    observation.readiness = self.readiness(deadline).await;
+                    self.memory(|memory| memory.unanswered_at = Some(Instant::now()));
+                    // After the deadline, a connection or a program would be given up at once, and would only add to an overload.
+                    observation.readiness = match Instant::now() < deadline {
+                        true => self.readiness(deadline).await,
+                        false => Readiness::NoAnswer,
+                    };
                     observation.probes.refused_logins = self.refused_logins();
                 }
             }
         }
-        if observation.wal.is_none() && observation.data_directory == DataDirectory::Valid {
+        if observation.wal.is_none()
+            && observation.data_directory == DataDirectory::Valid
+            && Instant::now() < deadline
+        {
             match self.control_file(deadline).await {
                 Ok(control) => {
                     // The server has not run since the agent stopped it, so the data is still a primary's.
@@ -183,7 +191,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<(WalStatus, Option<primacy_model::SystemIdentifier>), Error> {
         let sql = status_query(major.unwrap_or(crate::MAX_MAJOR), options.slots);
-        let rows = self.query(&sql, deadline).await?;
+        let rows = self.query_prepared(&sql, deadline).await?;
         let json = rows.first().and_then(|row| row.get(0));
         let json: Option<Value> = json.and_then(|text| serde_json::from_str(text).ok());
         let json =

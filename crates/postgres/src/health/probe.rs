@@ -8,7 +8,7 @@
 //!    suspended host does not make the server appear hung.
 //! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists. Its errors count as a response, and
 //!    only [`crate::health::writes`] reports them.
-//! 5. Some rounds also log in. A server whose files or shared memory are damaged responds at once, and refuses every session.
+//! 5. Some rounds also test a login. A server whose files or shared memory are damaged responds at once, and refuses every session.
 //! 6. The query also finds walsenders that cannot exit. They are ended here, because the rounds run in every role and replication mode,
 //!    also while a step of the HA loop waits for such a walsender.
 
@@ -33,7 +33,7 @@ use crate::{Error, Server};
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between rounds while a probe gets no response. It is short, so that recovery is noticed quickly.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two logins while they succeed. Each costs more than a whole round, and appears in the log with `log_connections`.
+/// Time between two tests of the login while it succeeds. Each reads the inputs of a login, and logs in if they have changed.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum time for the first byte on a new connection. The postmaster needs milliseconds, or longer if it has a connection backlog.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -239,14 +239,20 @@ impl Server {
                 query
             )
         };
-        let login = async {
-            match logs_in && self.fails_logins(began + CONNECTION_TIMEOUT).await {
-                true => ProbeResult::TimedOut,
-                false => ProbeResult::Responded(()),
-            }
+        // The test of a login shares the session, and must not prolong a round that shows a hang.
+        let ask = async {
+            let (connection, query) = ask.await;
+            let login = if connection == ProbeResult::TimedOut || query == ProbeResult::TimedOut {
+                ProbeResult::Skipped
+            } else if logs_in && self.fails_logins(Instant::now() + DISK_TIMEOUT).await {
+                ProbeResult::TimedOut
+            } else {
+                ProbeResult::Responded(())
+            };
+            (connection, query, login)
         };
-        let ((connection, query), disk, login) =
-            tokio::join!(ask, disk.ask(self, began + DISK_TIMEOUT), login);
+        let ((connection, query, login), disk) =
+            tokio::join!(Box::pin(ask), disk.ask(self, began + DISK_TIMEOUT));
         Round {
             connection,
             query,
@@ -257,7 +263,7 @@ impl Server {
 
     async fn probe_query(&self, deadline: Instant) -> ProbeResult<Progress> {
         let sql = format!("SELECT {PROGRESS}, {STUCK_WALSENDERS}, {SIGNS}");
-        match self.query(&sql, deadline).await {
+        match self.query_prepared(&sql, deadline).await {
             Ok(rows) => {
                 let field = |index| rows.first().and_then(|row| row.get(index));
                 if let Some(pids) = field(2) {

@@ -119,7 +119,7 @@ impl Server {
     /// Collects the facts.
     pub async fn survey(&self, deadline: Instant) -> Result<Survey, Error> {
         let rows = self
-            .query(&survey_query(&self.settings()), deadline)
+            .query_prepared(&survey_query(&self.settings()), deadline)
             .await?;
         let json = rows.first().and_then(|row| row.get(0)).unwrap_or_default();
         // The parser's error would quote values.

@@ -57,7 +57,7 @@ impl Server {
     ) -> Result<Vec<StandbyConnection>, Error> {
         let sql = "SELECT pid, application_name, sync_state IN ('sync', 'quorum'), flush_lsn, reply_time, sent_lsn > flush_lsn \
              FROM pg_catalog.pg_stat_replication WHERE state = 'streaming' AND flush_lsn IS NOT NULL";
-        let rows = self.query(sql, deadline).await?;
+        let rows = self.query_prepared(sql, deadline).await?;
         let connection = |row: &tokio_postgres::SimpleQueryRow| {
             let has_unconfirmed_wal = row.get(5) == Some("t");
             Some(StandbyConnection {

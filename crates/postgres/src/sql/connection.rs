@@ -33,6 +33,8 @@ pub(crate) struct Connection {
     major: u32,
     /// Requests without a response, also those that timed out or were cancelled.
     unanswered: AtomicUsize,
+    /// The prepared statements, by their numbers. An entry is empty if its `PREPARE` has failed or has an unknown outcome.
+    prepared: Vec<String>,
 }
 
 impl Drop for Connection {
@@ -231,6 +233,7 @@ impl Connection {
             superuser,
             major,
             unanswered: AtomicUsize::new(0),
+            prepared: Vec::new(),
         })
     }
 
@@ -255,6 +258,31 @@ impl Connection {
                 _ => None,
             })
             .collect())
+    }
+
+    /// Runs one `SELECT`, and prepares it at its first use.
+    pub(crate) async fn query_prepared(
+        &mut self,
+        sql: &str,
+        deadline: Instant,
+    ) -> Result<Vec<SimpleQueryRow>, Error> {
+        let known = self.prepared.iter().position(|it| it == sql);
+        let number = known.unwrap_or(self.prepared.len());
+        if known.is_none() {
+            self.prepared.push(String::new());
+            self.query(&format!("PREPARE primacy_{number} AS {sql}"), deadline)
+                .await?;
+            self.prepared[number] = sql.to_owned();
+        }
+        self.query(&format!("EXECUTE primacy_{number}"), deadline)
+            .await
+    }
+
+    /// Waits until the server has answered the requests that were given up.
+    pub(crate) async fn catch_up(&mut self, deadline: Instant) -> Result<(), Error> {
+        self.query("SELECT 1", deadline).await?;
+        self.unanswered.store(0, Relaxed);
+        Ok(())
     }
 
     /// Returns the first columns of all rows. NULL is an empty text. Fails for a value that is no UTF-8, which some databases can have.

@@ -1,6 +1,8 @@
 //! The agent's session with the local server.
 
 mod closed;
+mod known_logins;
+mod login_inputs;
 mod logins;
 
 use std::collections::BTreeSet;
@@ -11,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 
+pub(crate) use self::known_logins::KnownLogins;
 pub use self::logins::{LoginError, LoginFailure};
 use crate::process::command::Run;
 use crate::settings::{Credentials, LocalAddress, LoginRole, Settings};
@@ -20,6 +23,9 @@ use crate::{Error, MIN_MAJOR, OperationLimit, Server};
 
 /// Maximum time for a query. It exceeds the statement timeout of 2 s, so that a responsive server reports its error first.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Maximum time for a session to answer after its query was given up. On a saturated host, that takes seconds.
+const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes the session read the configuration files, so that its `pg_settings` shows pending changes without a reload. Returns no rows.
 const READ_FILES: &str = "SELECT FROM (SELECT count(*) FROM pg_catalog.pg_file_settings) AS files (lines) WHERE lines < 0";
@@ -136,17 +142,35 @@ pub struct SettingRow {
 }
 
 impl Server {
-    /// Runs a query on the pooled connection, opening it if needed. Discards the connection if it is lost or times out.
+    /// Runs a query on the pooled connection, opening it if needed. After a timeout, the next query does not wait for this connection.
     pub(crate) async fn query(
         &self,
         sql: &str,
+        deadline: Instant,
+    ) -> Result<Vec<SimpleQueryRow>, Error> {
+        self.query_pooled(sql, false, deadline).await
+    }
+
+    /// Like [`Self::query`], for a single `SELECT` that is repeated regularly. The session keeps its plan.
+    pub(crate) async fn query_prepared(
+        &self,
+        sql: &str,
+        deadline: Instant,
+    ) -> Result<Vec<SimpleQueryRow>, Error> {
+        self.query_pooled(sql, true, deadline).await
+    }
+
+    async fn query_pooled(
+        &self,
+        sql: &str,
+        keeps_plan: bool,
         deadline: Instant,
     ) -> Result<Vec<SimpleQueryRow>, Error> {
         let late = || Error::deadline("waiting for the pooled connection");
         let mut pooled = timeout_at(deadline, self.inner.session.pooled.lock())
             .await
             .map_err(|_| late())?;
-        let connection = match pooled.take().filter(|connection| !connection.is_closed()) {
+        let mut connection = match pooled.take().filter(|connection| !connection.is_closed()) {
             Some(connection) => connection,
             None => {
                 let target = self.settings().local_conninfo();
@@ -161,16 +185,28 @@ impl Server {
                 }
             }
         };
-        let answer = connection
-            .query(sql, deadline.min(Instant::now() + QUERY_TIMEOUT))
-            .await;
-        if !matches!(
-            answer,
-            Err(Error::Unreachable { .. } | Error::NoAnswer { .. })
-        ) {
-            *pooled = Some(connection);
+        let deadline = deadline.min(Instant::now() + QUERY_TIMEOUT);
+        let answer = match keeps_plan {
+            true => connection.query_prepared(sql, deadline).await,
+            false => connection.query(sql, deadline).await,
+        };
+        match answer {
+            Err(Error::Unreachable { .. }) => {}
+            Err(Error::NoAnswer { .. }) => drop(tokio::spawn(self.clone().take_back(connection))),
+            _ => *pooled = Some(connection),
         }
         answer
+    }
+
+    /// Uses a slow session again if it answers before it was replaced. A login and a first query cost far more than a repeated query. So on a
+    /// saturated host, each new session would time out too.
+    async fn take_back(self, mut connection: Connection) {
+        let deadline = Instant::now() + LATE_ANSWER_TIMEOUT;
+        if connection.catch_up(deadline).await.is_ok()
+            && let Ok(mut pooled) = timeout_at(deadline, self.inner.session.pooled.lock()).await
+        {
+            pooled.get_or_insert(connection);
+        }
     }
 
     /// Closes the open sessions; the next query opens another.

@@ -7,8 +7,30 @@ use nix::unistd::Pid;
 use primacy_model::Process;
 use primacy_postgres::{StopMode, StopRequest};
 
-use crate::scratch::Scratch;
+use crate::scratch::{Scratch, soon};
 use crate::server_test;
+
+server_test!(hanging, a_session_that_answers_late_is_used_again, {
+    let scratch = Scratch::new();
+    let node = scratch.primary("pg1").await;
+    let seen = node.until("a session", |it| it.wal.is_some()).await;
+    let postmaster = Pid::from_raw(seen.process.postmaster().unwrap().pid);
+    let sql = "SELECT pid FROM pg_stat_activity WHERE application_name = 'Patroni heartbeat' ORDER BY backend_start DESC LIMIT 1";
+    let backend = Pid::from_raw(node.sql(sql).parse().unwrap());
+    // As on a saturated host, no login ends in time.
+    kill(postmaster, Signal::SIGSTOP).unwrap();
+    kill(backend, Signal::SIGSTOP).unwrap();
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
+    let late = node.server.standby_connections(deadline).await;
+    kill(backend, Signal::SIGCONT).unwrap();
+    // The first query may already have begun a login.
+    let mut answer = node.server.standby_connections(soon()).await;
+    if answer.is_err() {
+        answer = node.server.standby_connections(soon()).await;
+    }
+    kill(postmaster, Signal::SIGCONT).unwrap();
+    assert!(late.is_err() && answer.is_ok(), "{late:?} {answer:?}");
+});
 
 server_test!(
     hanging,

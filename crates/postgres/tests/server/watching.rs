@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use primacy_model::{Lsn, Process, WalSender};
 use primacy_postgres::{
-    Divergence, LocalAddress, ReplicaRequest, Server, SlotError, StopEvent, StopMode, StopRequest,
-    kill_leftovers, kill_now, postmaster_death,
+    DatabaseScan, Divergence, LocalAddress, LoginRole, ReplicaRequest, Server, SlotError,
+    StopEvent, StopMode, StopRequest, kill_leftovers, kill_now, postmaster_death,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -380,6 +380,56 @@ server_test!(watching, refused_logins_are_known_before_they_matter, {
     standby.until_primary().await;
     first.abort();
     second.abort();
+});
+
+server_test!(watching, a_login_is_repeated_when_its_inputs_change, {
+    let scratch = Scratch::new();
+    let node = scratch.primary("pg1").await;
+    let (server, address) = (&node.server, node.conninfo());
+    // Each call begins by reading the inputs.
+    let read_inputs = async || {
+        let before = server.login_inputs();
+        let is_new = |_: &_| server.login_inputs().is_some_and(|it| Some(it) != before);
+        tokio::select! {
+            () = Box::pin(server.probe(|| {})) => {}
+            _ = Box::pin(node.until("new inputs", is_new)) => {}
+        }
+    };
+    let login = async |theirs, error: Option<()>| {
+        server
+            .try_login(&address, LoginRole::Rewind, theirs, async { error })
+            .await
+    };
+    let is_tried = async |theirs| login(theirs, Some(())).await.is_some();
+    // A server that responds slowly gets the login again.
+    let succeed = async || {
+        let deadline = soon();
+        while login(Some(1), None).await.is_some() || is_tried(Some(1)).await {
+            assert!(Instant::now() < deadline, "the success does not count");
+        }
+    };
+    read_inputs().await;
+    for theirs in [Some(2), None] {
+        succeed().await;
+        assert!(is_tried(theirs).await);
+        assert!(is_tried(Some(1)).await, "the failure replaces the success");
+    }
+    succeed().await;
+    node.sql("ALTER ROLE rewinder NOLOGIN");
+    read_inputs().await;
+    assert!(is_tried(Some(1)).await);
+});
+
+server_test!(watching, a_complete_scan_reaches_the_last_database, {
+    let scratch = Scratch::new();
+    let node = scratch.primary("pg1").await;
+    node.sql("CREATE DATABASE last");
+    let (profile, _) = node
+        .server
+        .profile(DatabaseScan::All, soon())
+        .await
+        .unwrap();
+    assert_eq!(profile.resources["database last"], "usable");
 });
 
 server_test!(watching, an_archiver_at_work_is_no_client, {

@@ -19,6 +19,16 @@ const INCONCLUSIVE: [&str; 5] = ["28", "3D", "53", "55", "57"];
 /// SQLSTATEs: `config_file_error` and `undefined_file`.
 const FILE_ERRORS: [&str; 2] = ["F0000", "58P01"];
 
+/// The databases to which a profile logs in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DatabaseScan {
+    None,
+    /// Those that a few seconds permit.
+    Brief,
+    /// Those that the deadline permits.
+    All,
+}
+
 #[derive(Deserialize)]
 struct Database {
     /// Whether each extension in use is installed.
@@ -36,14 +46,23 @@ impl Server {
     pub(super) async fn add_databases(
         &self,
         catalog: &Catalog,
+        scan: DatabaseScan,
         profile: &mut Profile,
         deadline: Instant,
     ) -> BTreeSet<String> {
-        let (sql, end) = (query(catalog.major), Instant::now() + SCAN_TIMEOUT);
+        let (sql, is_brief) = (query(catalog.major), scan == DatabaseScan::Brief);
+        let (end, reason) = match is_brief {
+            true => (
+                Instant::now() + SCAN_TIMEOUT,
+                "the time ran out; use `primacy check --all-databases`",
+            ),
+            // The rest of the profile needs time too.
+            false => (deadline - 2 * SCAN_TIMEOUT, "the time ran out"),
+        };
         let (mut libraries, mut skipped) = (BTreeSet::new(), Vec::new());
         for name in &catalog.databases {
             if Instant::now() > end {
-                skipped.push((name, "the time ran out".to_owned()));
+                skipped.push((name, reason.to_owned()));
                 continue;
             }
             let target = self.settings().local_conninfo().with("dbname", name);

@@ -21,6 +21,7 @@ use self::settings::Setting;
 use crate::sql::connection::Connection;
 use crate::{Conninfo, Error, Server, WalsenderClient};
 
+pub use self::databases::DatabaseScan;
 pub use self::files::MissingFile;
 
 /// The categories of settings are translated unless `lc_messages` is `C`. Only those options of `pg_hba.conf` are selected that are
@@ -109,10 +110,12 @@ impl Server {
     /// Returns the profile without the member's addresses, and the configured programs and libraries that are missing.
     pub async fn profile(
         &self,
-        with_databases: bool,
+        scan: DatabaseScan,
         deadline: Instant,
     ) -> Result<(Profile, Vec<MissingFile>), Error> {
         let session = self.connect(deadline).await?;
+        self.memory(|it| it.logins.note_local_login());
+        let with_databases = scan != DatabaseScan::None;
         let catalog: Catalog = document(&session, QUERY, deadline).await?;
         let are_writers_known = self.read_asynchronous_writers(deadline).await;
         let mut profile = Profile {
@@ -143,7 +146,10 @@ impl Server {
         }
         drop(session);
         if with_databases {
-            libraries.extend(self.add_databases(&catalog, &mut profile, deadline).await);
+            libraries.extend(
+                self.add_databases(&catalog, scan, &mut profile, deadline)
+                    .await,
+            );
         }
         let settings = self.settings();
         self.disk("looking for programs and libraries", deadline, move || {

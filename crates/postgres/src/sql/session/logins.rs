@@ -7,6 +7,8 @@
 //! 1. The superuser logs in to the local server. The new session replaces the one in use, which is kept as a spare.
 //! 2. On a standby, the replication and rewind roles log in to the server from which it receives WAL, as they would have to
 //!    after a failover.
+//!
+//! A login is omitted while [its last success counts](super::known_logins).
 
 use std::time::Duration;
 
@@ -14,10 +16,10 @@ use primacy_model::RefusedLogins;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Connection, HEARTBEAT};
+use crate::sql::connection::CONNECT_TIMEOUT;
 use crate::{Conninfo, Error, LoginRole, Server, WalsenderClient};
 
-/// Time between two tests. Each starts up to three server processes, and is most of an idle agent's work. A reload and `check`
-/// test at once.
+/// Time between two tests. Each starts up to three server processes. A reload and `check` test at once.
 const TEST_INTERVAL: Duration = Duration::from_secs(120);
 /// Time between two tests while PostgreSQL is stopped or refuses a login, so that the warning disappears soon after the correction.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,13 +73,26 @@ impl LoginFailure {
 }
 
 impl Server {
-    /// Logs in as the superuser, and returns whether that fails with a system error.
+    /// Logs in as the superuser unless the last success still counts. Returns whether that fails with a system error.
     pub(crate) async fn fails_logins(&self, deadline: Instant) -> bool {
+        let inputs = match self.refused_logins().superuser {
+            None => {
+                self.read_login_inputs(deadline.min(Instant::now() + CONNECT_TIMEOUT))
+                    .await
+            }
+            Some(_) => None,
+        };
+        let current = inputs.map(|it| (it, Instant::now()));
+        self.memory(|it| it.logins.inputs = current);
+        if self.memory(|it| it.logins.has_local_login(inputs)) {
+            return false;
+        }
         let target = self.settings().local_conninfo();
         let error = self
             .open_session(&target, HEARTBEAT, true, deadline)
             .await
             .err();
+        self.memory(|it| it.logins.local = current.filter(|_| error.is_none()));
         self.record_local_login(error.as_ref(), deadline).await;
         error.is_some_and(|error| LoginFailure::of(&error) == LoginFailure::System)
     }
@@ -90,9 +105,18 @@ impl Server {
     /// Tests the logins for as long as it is polled. Calls `changed` when a login is refused, or accepted again.
     pub(crate) async fn test_logins(&self, changed: &(impl Fn() + Sync)) {
         let mut reported = RefusedLogins::default();
+        let mut tested = None;
         loop {
             if self.last_postmaster().is_some() {
-                self.test_each_login(Instant::now() + TEST_TIMEOUT).await;
+                let (inputs, deadline) = (self.login_inputs(), Instant::now() + TEST_TIMEOUT);
+                match inputs.is_some()
+                    && inputs == tested
+                    && !self.needs_new_session(deadline).await
+                {
+                    true => self.test_upstream_logins(deadline).await,
+                    false => self.test_each_login(deadline).await,
+                }
+                tested = inputs;
             }
             let refused = self.refused_logins();
             if refused != reported {
@@ -108,6 +132,21 @@ impl Server {
             )
             .await;
         }
+    }
+
+    /// Returns whether the spare session is missing, or the one in use shows a pending restart. It would still do so after the change was undone.
+    async fn needs_new_session(&self, deadline: Instant) -> bool {
+        let has_spare = self
+            .inner
+            .session
+            .spare
+            .try_lock()
+            .is_ok_and(|it| it.as_ref().is_some_and(|it| !it.is_closed()));
+        !has_spare
+            || !self
+                .changed_in_files(deadline)
+                .await
+                .is_ok_and(|it| it.is_empty())
     }
 
     /// Returns the errors of the roles whose last login was refused.
@@ -133,6 +172,9 @@ impl Server {
         role: LoginRole,
         deadline: Instant,
     ) -> Option<String> {
+        if self.is_login_confirmed(other, role) {
+            return None;
+        }
         let error = self.login_at(other, role, deadline).await?;
         refusal(&error).map(|_| error.to_string())
     }
@@ -168,6 +210,10 @@ impl Server {
         let renewed = self.renew_session(deadline).await;
         self.record_local_login(renewed.as_ref().err(), deadline)
             .await;
+        self.test_upstream_logins(deadline).await;
+    }
+
+    async fn test_upstream_logins(&self, deadline: Instant) {
         let settings = self.settings();
         let upstream = match self.upstream(deadline).await {
             Ok(Some(upstream)) => upstream,
@@ -181,9 +227,13 @@ impl Server {
                 return;
             }
         };
-        let login = WalsenderClient::connect(&upstream, &settings.replication, deadline).await;
-        self.record_login(LoginRole::Replication, login.err().as_ref());
-        if let Some(rewind) = &settings.rewind {
+        if !self.is_login_confirmed(&upstream, LoginRole::Replication) {
+            let login = WalsenderClient::connect(&upstream, &settings.replication, deadline).await;
+            self.record_login(LoginRole::Replication, login.err().as_ref());
+        }
+        if let Some(rewind) = &settings.rewind
+            && !self.is_login_confirmed(&upstream, LoginRole::Rewind)
+        {
             let login = Connection::open(&upstream, rewind, "Patroni", true, deadline).await;
             self.record_login(LoginRole::Rewind, login.err().as_ref());
         }
