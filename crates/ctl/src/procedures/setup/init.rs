@@ -3,6 +3,7 @@
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_config::Map;
+use primacy_postgres::{SYNC_METHOD, can_recover_with_syncfs};
 use serde_json::json;
 
 use super::invitation::{Blueprint, DEDICATED_ROLES, Inheritance, Role};
@@ -109,7 +110,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         }
         bootstrap["dcs"] =
             files::cluster_settings(former, &record, &clients, layout.account.name()).into();
-        let sizes = record.invitation.cluster.sizes.clone();
+        let cluster = &record.invitation.cluster;
+        // Otherwise PostgreSQL calls fsync for each of its files after a crash, while no client can write.
+        if !restores && can_recover_with_syncfs(&layout.data(cluster), record.invitation.major) {
+            bootstrap["dcs"]["postgresql"]["parameters"][SYNC_METHOD] = "syncfs".into();
+        }
+        let sizes = cluster.sizes.clone();
         for (name, value) in tuning::parameters(&sizes) {
             bootstrap["dcs"]["postgresql"]["parameters"][name] = value.into();
         }
