@@ -107,7 +107,8 @@ impl SiteLoss {
         };
         let remedy = match (obstacle, global.synchronous_cross_site) {
             (Obstacle::Votes, _) => {
-                "Give each site one vote, with a witness if there are only two sites. `primacy join --site` and `primacy store members` move votes"
+                "If a voter is down, start it. Otherwise give each site one vote, with a witness if there are only two sites. \
+                 `primacy join --site` and `primacy store members` move votes"
             }
             (Obstacle::NoCandidate(_), _) => {
                 "Start or add a member in another site, or remove its tag nofailover"
