@@ -84,6 +84,10 @@ fn setting(name: &str, ours: &ProfileSetting, theirs: Option<&ProfileSetting>) -
             .then(|| format!("{name} is not set"));
     };
     let [a, b] = [ours, theirs].map(|it| it.value.as_str());
+    // A server that has not loaded an extension takes its parameters for strings, and its profile withholds their values.
+    if ours.vartype != theirs.vartype && [a, b].contains(&"set") {
+        return None;
+    }
     let is_same = a.eq_ignore_ascii_case(b)
         || same_setting(&ours.vartype, ours.unit.as_deref(), &a.into(), &b.into());
     let is_higher_limit = name.starts_with("max_")
@@ -247,6 +251,11 @@ mod tests {
                 setting("app.key", "set", ""),
                 json!({}),
                 "app.key is not set",
+            ),
+            (
+                json!({"settings": {"cron.jobs": {"value": "set", "vartype": "string", "unit": null, "is_visible": true}}}),
+                setting("cron.jobs", "5", ""),
+                "",
             ),
             (
                 state("installed"),
