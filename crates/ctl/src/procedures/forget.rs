@@ -67,6 +67,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             "Cluster {} retains no slot for {name}.",
             target.scope
         ))?;
+        let absent = Vec::from_iter(cluster.absent_members()).join(", ");
+        Progress::of(context).step(match absent.as_str() {
+            "" => "To remove a running member, stop its agent, and give its name.".to_owned(),
+            names => format!(
+                "These members are absent: {}.",
+                primacy_client::escape::line(names)
+            ),
+        });
         return name_silent_voters(context, &remote).await;
     }
     let leader = cluster
