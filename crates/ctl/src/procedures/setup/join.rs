@@ -232,6 +232,9 @@ async fn examine_member(
     let progress = Progress::of(context);
     match needs.await {
         Ok(needs) => {
+            if needs.lacks_pgbackrest().await {
+                progress.step("Warning: the leader archives WAL with pgbackrest, which this host cannot run. Install its package.");
+            }
             for text in needs.unmet(layout, &data, programs, is_copied).await? {
                 // Before the start, the operator can still give this member settings of its own.
                 match layout.root.is_some() || context.options.is_set("no-start") {

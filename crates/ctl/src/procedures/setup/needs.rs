@@ -76,6 +76,13 @@ impl Needs {
             .collect())
     }
 
+    /// Returns whether the leader archives with pgBackRest, and this host cannot run it.
+    pub(super) async fn lacks_pgbackrest(&self) -> bool {
+        let mut command = Command::new("pgbackrest");
+        command.arg("version");
+        self.archive_command.starts_with("pgbackrest ") && run(command).await.is_err()
+    }
+
     async fn missing_libraries(&self, programs: &Settings) -> Vec<&str> {
         let mut command = Command::new(programs.binary("pg_config"));
         command.arg("--pkglibdir");
