@@ -17,6 +17,7 @@ mod continuity;
 mod drain;
 mod drivers;
 mod frameworks;
+mod idle;
 mod login;
 mod operation;
 mod programs;
