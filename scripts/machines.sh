@@ -37,6 +37,8 @@ use_machine() {
         mkdir -p "$own"/{upper,work,root} "$group/$1"
         mount -t overlay overlay -o "lowerdir=$base,upperdir=$own/upper,workdir=$own/work" "$root"
         echo "$1" > "$root/etc/hostname"
+        # The machines share this kernel. On Debian 13, the service would fail, and the system would count as degraded.
+        ln -sf /dev/null "$root/etc/systemd/system/systemd-modules-load.service"
         : > "$own/pid"
     fi
     machine=$(< "$own/pid")
