@@ -1010,7 +1010,7 @@ rules! {
         remedy: "Stop PostgreSQL by hand. Its log and the log of the agent state the cause.",
     }
     HistoryWrite = "history.write" {
-        condition: "A new primary completes `/history` with its timeline.",
+        condition: "A new primary completes `/history` with its timeline. A standby leader empties it if the cluster has abandoned its timelines.",
         reason: "Former primaries recognize by it that the cluster has moved on.",
         remedy: "None.",
     }

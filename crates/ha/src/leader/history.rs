@@ -1,6 +1,6 @@
 //! Maintains `/history`. It identifies stale primaries, so the leader writes it as soon as it observes its promotion.
 
-use primacy_model::{Cluster, History, HistoryEntry, Lsn, Timeline};
+use primacy_model::{Cluster, History, HistoryEntry, Lsn, ReplicationState, Timeline};
 
 use crate::decision::{LocalStep, Step};
 use crate::reasons::Reasons;
@@ -15,9 +15,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         // disqualify the members on the old timeline, and that position would disqualify those on the new one.
         return None;
     }
-    let failed = s.memory.promotion.history_failed_at;
     if s.memory.promotion.history_done == Some(timeline) && cluster.history.is_some()
-        || failed.is_some_and(|at| s.now.since(at) < s.global.loop_wait)
+        || has_just_failed(s)
     {
         return None;
     }
@@ -43,6 +42,34 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         format!("/history does not lead up to timeline {timeline}"),
     );
     Some(Step::Local(LocalStep::WriteHistory(timeline)))
+}
+
+/// Empties a `/history` that the WAL of the remote primary contradicts, as after a test of a standby cluster. At the next promotion, all
+/// members would count as diverged.
+pub(crate) fn forget_abandoned(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let wal = s.wal()?;
+    let (timeline, end) = cluster.left_timeline_before(wal.timeline_in_use(), wal.position())?;
+    if wal.replication_state() != Some(ReplicationState::Streaming) || has_just_failed(s) {
+        return None;
+    }
+    why.summary("clearing the history of abandoned timelines");
+    why.record(
+        Rule::HistoryWrite,
+        format!(
+            "/history ends timeline {timeline} at {end}, but the remote primary has continued it"
+        ),
+    );
+    // The first timeline has an empty history.
+    Some(Step::Local(LocalStep::WriteHistory(Timeline(1))))
+}
+
+fn has_just_failed(s: &Situation<'_>) -> bool {
+    let failed_at = s.memory.promotion.history_failed_at;
+    failed_at.is_some_and(|at| s.now.since(at) < s.global.loop_wait)
 }
 
 /// Builds `/history` from the local history file. The last entry gets the time and leader of this promotion. Older entries keep their

@@ -154,6 +154,10 @@ impl Machine {
             self.memory.link.active_at = Some(now);
             self.memory.link.rival = None;
         }
+        if self.global.standby_cluster.is_some() {
+            // After a rewind, the next promotion may use the same timeline number again.
+            self.memory.promotion.history_done = None;
+        }
         let is_cleared = self.view.as_ref().is_some_and(|it| !it.sync.is_active());
         self.memory.link.was_sync_cleared = self.global.standby_cluster.is_some()
             && (self.memory.link.was_sync_cleared || is_cleared);

@@ -14,6 +14,7 @@ use primacy_model::link::SWITCH_KEY;
 
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
+use crate::leader::history;
 use crate::operation::state::PendingOperation;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
@@ -42,7 +43,8 @@ pub(crate) fn lead(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> S
     }
     let step = follow::keep_following(s, cluster, why);
     if matches!(step, Step::Wait | Step::WaitUntil(_))
-        && let Some(step) = clear_sync(s, cluster, why)
+        && let Some(step) =
+            clear_sync(s, cluster, why).or_else(|| history::forget_abandoned(s, cluster, why))
     {
         return step;
     }

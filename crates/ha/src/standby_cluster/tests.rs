@@ -369,6 +369,24 @@ fn sync_off_in_a_standby_cluster_spares_only_a_switch_of_sites() {
     }
 }
 
+#[test]
+fn history_write_forgets_the_timelines_of_a_finished_test() {
+    for (end, streams, clears) in [(1, true, true), (1, false, false), (u32::MAX, true, false)] {
+        let mut w = leading();
+        w.global.use_slots = false;
+        let timeline = w.wal().timeline_in_use().unwrap();
+        w.cluster.history =
+            primacy_model::History::from_json(&format!(r#"[[{timeline},{end},"r","t","pg1"]]"#));
+        if !streams {
+            w.wal().receiver.as_mut().unwrap().status = "waiting".into();
+        }
+        let upstream = target(&w.step()).clone();
+        w.memory.follow.configured = w.server.process.postmaster().map(|it| (upstream, it));
+        let clear = Step::Local(LocalStep::WriteHistory(primacy_model::Timeline(1)));
+        assert_eq!(w.step() == clear, clears, "{end} {streams}");
+    }
+}
+
 /// An agent that starts assumes a seal if `/sync` names its member.
 #[test]
 fn seal_end_in_a_demoted_site_lets_each_member_stream() {
