@@ -143,11 +143,15 @@ fn stop_archive(config: &Map) -> Map {
         "backup": config.get("backup"),
     });
     let stopped = json!({"recovery_conf": {"restore_command": null}, "parameters": {"archive_command": NO_ARCHIVE}});
-    Map::from_iter([
+    let mut patch = Map::from_iter([
         (FORMER_ARCHIVE.into(), former),
-        ("backup".into(), Value::Null),
         ("postgresql".into(), stopped),
-    ])
+    ]);
+    // The schedule stays, so that the missing archive is a problem after the next promotion.
+    if config.get("backup").is_some_and(Value::is_object) {
+        patch.insert("backup".into(), json!({"results": null}));
+    }
+    patch
 }
 
 #[derive(Debug)]
