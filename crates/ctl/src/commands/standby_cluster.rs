@@ -107,8 +107,8 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             };
             let Some(demotion) = demotion else {
                 refuse!(
-                    "no other site is known to accept writes. To exchange the roles, use `primacy switchover-site`. Otherwise add \
-                     --host. Nothing was changed"
+                    "no other site is known to accept writes. To exchange the roles, use `primacy switchover-site`. To end a test, \
+                     first run `primacy promote-cluster` in the other site. Otherwise add --host. Nothing was changed"
                 );
             };
             for note in returning::notes(scope, &demotion) {
@@ -172,12 +172,14 @@ async fn confirmed_promotion(
         }
         upstream = upstream.filter(|_| risk.is_upstream_writable);
     }
-    if leader
-        .data
-        .problems
-        .iter()
-        .any(|it| it.is(ProblemKind::SiteSuperseded))
-    {
+    let has_problem = |kind| leader.data.problems.iter().any(|it| it.is(kind));
+    if has_problem(ProblemKind::NeedsCopy) {
+        context.warn(format!(
+            "{scope} has not followed the other site since its last test or split brain. It keeps its own commits of that time, and \
+             lacks those of the other site"
+        ));
+    }
+    if has_problem(ProblemKind::SiteSuperseded) {
         context.warn(
             "another site has been promoted: after this promotion, both sites will accept writes",
         );
