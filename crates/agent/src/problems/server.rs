@@ -346,7 +346,8 @@ impl Findings<'_> {
             };
             self.report(
                 ProblemKind::NotOpen,
-                format!("PostgreSQL on {name} accepts no connections yet: {cause}"),
+                format!("PostgreSQL on {name} accepts no connections yet: {cause}. If its log says that a WAL segment has been removed, \
+                     and no archive has it, it needs a reinit"),
             );
         }
         let fixed = observed.wal.as_ref().and_then(|wal| wal.fixed_timeline);

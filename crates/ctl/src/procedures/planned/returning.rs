@@ -1,5 +1,6 @@
 //! `demote-cluster` in a linked site: makes a site that has returned follow the one that has taken over.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -16,7 +17,7 @@ use crate::console::ErrorStream;
 
 /// Maximum time for the rewinds, which may copy much of a large database.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Maximum time for which no member changes its state or its position, and none is being rewound or copied.
+/// Maximum time for which no member reaches a new state or position, and none is being rewound or copied.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns what the leader knows about the linked sites.
@@ -103,7 +104,7 @@ pub(crate) async fn wait(
     site: &str,
 ) -> Result<(), String> {
     let scope = &target.scope;
-    let (mut last, mut changed_at) = (Vec::new(), Instant::now());
+    let (mut seen, mut changed_at) = (BTreeSet::new(), Instant::now());
     let ended = wait_for(progress, RETURN_TIMEOUT, async || {
         let cluster = remote.read(target).await.map_err(|it| it.to_string())?;
         let waiting = not_following(&cluster);
@@ -125,16 +126,13 @@ pub(crate) async fn wait(
                 "{scope} is read-only now, and cannot be rewound to the history of {site}. {offer}"
             )));
         }
-        let states = Vec::from_iter(
-            waiting
-                .iter()
-                .map(|it| (it.data.state, it.data.xlog_location)),
-        );
-        let is_working = states
-            .iter()
-            .any(|it| matches!(it.0, Some(State::Stopping | State::CreatingReplica)));
-        if is_working || states != last {
-            (last, changed_at) = (states, Instant::now());
+        for member in &waiting {
+            let (state, position) = (member.data.state, member.data.xlog_location);
+            // A member that retries in vain alternates between the same values.
+            let is_new = seen.insert((member.name.clone(), state.map(State::as_str), position));
+            if is_new || matches!(state, Some(State::Stopping | State::CreatingReplica)) {
+                changed_at = Instant::now();
+            }
         }
         let state = |it: &&Member| {
             format!(
