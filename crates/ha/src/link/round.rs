@@ -181,7 +181,9 @@ impl Round<'_> {
         let [(first, first_bytes), (second, second_bytes)] = sites;
         let written = match [first_bytes, second_bytes].map(|it| it.map(readable_size)) {
             [Some(a), Some(b)] => {
-                format!(" Since they diverged, {first} has written {a} of WAL, and {second} {b}.")
+                format!(
+                    " Since they diverged, {first} has written {a} of WAL, and {second} {b}; an idle site writes WAL too."
+                )
             }
             _ => String::new(),
         };
