@@ -1,13 +1,16 @@
 //! A standby that is not ready delays a change of leader, and not the clients.
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Failover, Pid, Signal, processes};
+use primacy_testkit::{Failover, Pid, Signal, Writer, processes};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::*;
 use crate::silent_primary::Scenario;
+
+const REPLICATION_ROLE: &str = "SELECT DISTINCT usename::text FROM pg_stat_replication";
 
 /// Stops a process of a server, until the returned function is called.
 async fn freeze(
@@ -133,6 +136,98 @@ async fn a_bulk_write_during_the_checkpoint_postpones_the_stop() -> Result<()> {
     cluster.finish(TestCluster::collect([writer]).await?).await
 }
 
+/// Runs a switchover, and forbids the logins of the replication role during its checkpoint. Returns the command's output.
+async fn run_while_the_stream_ends(
+    cluster: &TestCluster,
+    writer: &Writer,
+    role: &str,
+    command: &str,
+) -> Result<String> {
+    let old = cluster.leader().await?;
+    let port = cluster.agents[old].postgres_port;
+    let end_checkpoint = freeze(cluster, old, "checkpointer").await?;
+    let end_stream = async {
+        wait(cluster, "the checkpoint", async || {
+                let query = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event LIKE 'Checkpoint%' AND query ILIKE '%checkpoint%'";
+                ensure!(sql::text(port, query).await? != "0");
+                contains(&run(cluster, "list").await?.1, "stopping")
+            })
+            .await?;
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+        execute(
+            cluster,
+            old,
+            &[&format!("ALTER ROLE {role} NOLOGIN"), terminate],
+        )
+        .await?;
+        writer.wait_progress(cluster.timing.failover()).await?;
+        end_checkpoint();
+        Ok(())
+    };
+    let ((_, text), ()) = tokio::try_join!(run(cluster, command), end_stream)?;
+    Ok(text)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hanging_archiver_does_not_keep_the_primary_from_returning() -> Result<()> {
+    let archive = json!({"parameters": {"archive_mode": "on", "archive_command": "sleep 600"}});
+    let builder = pair()
+        .steady()
+        .dynamic("synchronous_mode", json!(false))
+        .merge_dynamic("postgresql", &archive);
+    let cluster = builder
+        .postgresql("before_stop", json!("true"))
+        .start()
+        .await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let role = sql::text(cluster.agents[old].postgres_port, REPLICATION_ROLE).await?;
+    run_while_the_stream_ends(&cluster, &writer, &role, "switchover --force").await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    contains(&cluster.agents[old].log(), "s for these processes")?;
+    execute(&cluster, old, &[&format!("ALTER ROLE {role} LOGIN")]).await?;
+    ensure!(cluster.wait_healthy().await? == old);
+    cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_standby_does_not_replace_a_successor_that_gives_up() -> Result<()> {
+    let marks = tempfile::tempdir()?;
+    std::fs::set_permissions(&marks, PermissionsExt::from_mode(0o777))?;
+    let refused = marks.path().join("refused");
+    let fails_once = format!("sh -c '! mkdir {}'", refused.display());
+    let builder = pair()
+        .members(3)
+        .steady()
+        .dynamic("synchronous_mode", json!(false));
+    let cluster = builder
+        .postgresql("pre_promote", json!(fails_once))
+        .start()
+        .await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let [successor, lagging] = [1, 2].map(|offset| &cluster.agents[(old + offset) % 3].name);
+    let role = sql::text(cluster.agents[old].postgres_port, REPLICATION_ROLE).await?;
+    let terminate = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = '{lagging}'"
+    );
+    execute(
+        &cluster,
+        old,
+        &[&format!("ALTER ROLE {role} NOLOGIN"), &terminate],
+    )
+    .await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    run(
+        &cluster,
+        &format!("switchover --force --candidate {successor}"),
+    )
+    .await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    let leader = cluster.leader().await?;
+    ensure!(refused.exists() && cluster.agents[leader].name != *lagging);
+    execute(&cluster, leader, &[&format!("ALTER ROLE {role} LOGIN")]).await?;
+    cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
 /// After `before_stop`, the stop cannot be postponed, so only the check of the shutdown checkpoint is left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_returns_if_its_successor_lacks_commits() -> Result<()> {
@@ -143,7 +238,7 @@ async fn the_primary_returns_if_its_successor_lacks_commits() -> Result<()> {
         .await?;
     let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
     let port = cluster.agents[old].postgres_port;
-    let role = sql::text(port, "SELECT usename::text FROM pg_stat_replication").await?;
+    let role = sql::text(port, REPLICATION_ROLE).await?;
     let command = format!(
         "switchover --force --candidate {}",
         cluster.agents[1 - old].name
@@ -152,26 +247,7 @@ async fn the_primary_returns_if_its_successor_lacks_commits() -> Result<()> {
         if is_paused {
             cluster.control_ok(&["pause", "--wait"]).await?;
         }
-        let end_checkpoint = freeze(&cluster, old, "checkpointer").await?;
-        let end_stream = async {
-            wait(&cluster, "the checkpoint", async || {
-                let query = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event LIKE 'Checkpoint%' AND query ILIKE '%checkpoint%'";
-                ensure!(sql::text(port, query).await? != "0");
-                contains(&run(&cluster, "list").await?.1, "stopping")
-            })
-            .await?;
-            let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
-            execute(
-                &cluster,
-                old,
-                &[&format!("ALTER ROLE {role} NOLOGIN"), terminate],
-            )
-            .await?;
-            writer.wait_progress(cluster.timing.failover()).await?;
-            end_checkpoint();
-            Ok(())
-        };
-        let ((_, text), ()) = tokio::try_join!(run(&cluster, &command), end_stream)?;
+        let text = run_while_the_stream_ends(&cluster, &writer, &role, &command).await?;
         contains(&text, "has not confirmed the shutdown checkpoint")?;
         writer.wait_progress(cluster.timing.failover()).await?;
         ensure!(run(&cluster, &format!("{command} --dry-run")).await?.0 != 0);
