@@ -165,6 +165,23 @@ impl Server {
         };
         let fetch_wal = || self.fetch_wal_for_rewind(&history, timeline, &until);
         let has_wal = fetch_wal().await.is_ok();
+        let earlier_fork = self.timeline_with_earlier_fork(
+            &source.conninfo,
+            &history,
+            timeline,
+            within(QUERIES_TIMEOUT),
+        );
+        match earlier_fork.await {
+            Ok(Some(shared)) => {
+                return Ok(RewindOutcome::Failed(format!(
+                    "it would miss changes, because two members created timeline {shared}; reinitialize this member"
+                )));
+            }
+            Ok(None) => {}
+            // pg_rewind needs the same right, and reports its absence.
+            Err(Error::Refused { code, .. }) if code == NO_PERMISSION => {}
+            Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
+        }
         salvage.await;
         if until.cancel.is_cancelled() {
             let what = "the rewind".into();

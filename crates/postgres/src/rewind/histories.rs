@@ -1,12 +1,14 @@
 //! Finds the timeline histories with which pg_rewind would silently leave discarded rows in the data.
 //!
 //! A restore to a time before a change of timeline gives a history whose positions go backwards. pg_rewind takes each line as it is.
+//! Two servers that were promoted at the same position have equal histories, so pg_rewind assumes a later fork than the real one.
 
 use primacy_model::Timeline;
 use tokio::time::Instant;
 
+use crate::wal::divergence::LocalPosition;
 use crate::wal::history::end_of;
-use crate::{Error, HistoryLine, Server};
+use crate::{Conninfo, Error, HistoryLine, Server};
 
 impl Server {
     /// Returns whether pg_rewind may miss changes of the local data. `theirs` is the history of the source.
@@ -15,6 +17,44 @@ impl Server {
         theirs: &[HistoryLine],
         deadline: Instant,
     ) -> Result<bool, Error> {
+        let (mine, own) = self.own_history(deadline).await?;
+        Ok(mislead(&mine, own, theirs))
+    }
+
+    /// Returns the timeline of the assumed fork if the WAL before it differs already. The source is on the timeline `current`.
+    pub(super) async fn timeline_with_earlier_fork(
+        &self,
+        source: &Conninfo,
+        theirs: &[HistoryLine],
+        current: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<Timeline>, Error> {
+        let (mine, own) = self.own_history(deadline).await?;
+        let Some(fork) = assumed_fork(&mine, own, theirs) else {
+            return Ok(None);
+        };
+        let session = self.connect_primary(source, deadline).await?;
+        // A promotion copies the segment to the new timeline, and may rename the original.
+        let timelines = mine.iter().map(|it| it.timeline).chain([own]);
+        let timelines = Vec::from_iter(timelines.filter(|it| *it >= fork.timeline).rev());
+        for timeline in timelines {
+            let local = LocalPosition {
+                timeline,
+                lsn: fork.switch_lsn,
+                in_recovery: true,
+            };
+            if let Some(is_same) = self
+                .has_same_wal(local, &session, fork.timeline..=current, deadline)
+                .await?
+            {
+                return Ok((!is_same).then_some(fork.timeline));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the history of the local timeline, and that timeline.
+    async fn own_history(&self, deadline: Instant) -> Result<(Vec<HistoryLine>, Timeline), Error> {
         let control = self.control_file(deadline).await?.data;
         let own = control
             .checkpoint_timeline
@@ -22,28 +62,32 @@ impl Server {
         let own = own.unwrap_or(Timeline(1));
         // pg_rewind reports a history that it cannot read.
         let mine = self.local_history(own, deadline).await.ok().flatten();
-        Ok(mislead(
-            &mine.map(|it| it.0).unwrap_or_default(),
-            own,
-            theirs,
-        ))
+        Ok((mine.map(|it| it.0).unwrap_or_default(), own))
     }
 }
 
-/// `mine` is the history of the local timeline `own`.
-fn mislead(mine: &[HistoryLine], own: Timeline, theirs: &[HistoryLine]) -> bool {
+/// Returns the position at which pg_rewind assumes the fork. `mine` is the history of the local timeline `own`.
+fn assumed_fork<'a>(
+    mine: &'a [HistoryLine],
+    own: Timeline,
+    theirs: &'a [HistoryLine],
+) -> Option<&'a HistoryLine> {
     let is_same = |(a, b): &(&HistoryLine, &HistoryLine)| {
         (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn)
     };
     let shared = mine.iter().zip(theirs).take_while(is_same).count();
     let timeline = mine.get(shared).map_or(own, |it| it.timeline);
-    // The position at which pg_rewind assumes the fork. If the two timelines differ, it is the end of their parent.
+    // If the two timelines differ, the fork is the end of their parent.
     let index = match theirs.get(shared) {
         Some(line) if line.timeline != timeline => shared.saturating_sub(1),
         _ => shared,
     };
     let lines = [mine.get(index), theirs.get(index)].into_iter().flatten();
-    let Some(fork) = lines.min_by_key(|it| it.switch_lsn) else {
+    lines.min_by_key(|it| it.switch_lsn)
+}
+
+fn mislead(mine: &[HistoryLine], own: Timeline, theirs: &[HistoryLine]) -> bool {
+    let Some(fork) = assumed_fork(mine, own, theirs) else {
         return false;
     };
     let is_too_late = [mine, theirs]

@@ -406,7 +406,10 @@ impl Server {
         // Streaming never gets that far, so only a byte comparison can prove that such WAL is the primary's.
         let unflushed = local.timeline == theirs && local.lsn > identified.lsn;
         let same = match &session {
-            Ok(session) => self.has_same_wal(local, session, theirs, deadline).await,
+            Ok(session) => {
+                self.has_same_wal(local, session, local.timeline..=theirs, deadline)
+                    .await
+            }
             Err(error) => Err(Error::NotPossible(error.to_string())),
         };
         let same = same.unwrap_or_else(|error| {

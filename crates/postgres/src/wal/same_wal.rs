@@ -21,8 +21,8 @@ use crate::{Error, Server};
 const MAX_COMPARED_BYTES: u64 = 16 << 20;
 
 impl Server {
-    /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any timeline from
-    /// the local one to its own. Returns `None` if either server lacks the segment.
+    /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any of
+    /// `timelines`. Returns `None` if either server lacks the segment.
     ///
     /// The WAL of a stopped server may end before the position: pg_rewind copies WAL while the source keeps writing, and then requires
     /// recovery to reach the source's final position. In that case only the existing WAL is compared.
@@ -30,7 +30,7 @@ impl Server {
         &self,
         local: LocalPosition,
         primary: &Connection,
-        primary_timeline: Timeline,
+        timelines: RangeInclusive<Timeline>,
         deadline: Instant,
     ) -> Result<Option<bool>, Error> {
         let size =
@@ -45,12 +45,9 @@ impl Server {
             let Some(mine) = self.local_digest(part, local.timeline, deadline).await? else {
                 return Ok(None);
             };
-            let timelines = local.timeline.0..=primary_timeline.0;
-            let Some(theirs) = primary_digest(primary, part, timelines, deadline).await? else {
-                return Ok(None);
-            };
-            if theirs == mine {
-                return Ok(Some(true));
+            let is_same = has_digest(primary, part, &timelines, &mine, deadline).await?;
+            if is_same != Some(false) {
+                return Ok(is_same);
             }
             let begin = Lsn(end.0 - part.length);
             let valid = self.valid_wal(begin, end, local.timeline, deadline);
@@ -103,25 +100,30 @@ impl Server {
     }
 }
 
-/// As [`Server::local_digest`], of the primary's WAL, under the first of these timelines that has the segment.
-async fn primary_digest(
+/// Returns whether the primary has a part with this digest, or `None` if it lacks the segment. Its file of an earlier timeline may be
+/// incomplete, if it got the rest from an archive.
+async fn has_digest(
     primary: &Connection,
     part: Part,
-    timelines: RangeInclusive<u32>,
+    timelines: &RangeInclusive<Timeline>,
+    digest: &str,
     deadline: Instant,
-) -> Result<Option<String>, Error> {
-    for timeline in timelines {
+) -> Result<Option<bool>, Error> {
+    let mut result = None;
+    for timeline in timelines.start().0..=timelines.end().0 {
         let sql = format!(
             "SELECT pg_catalog.encode(pg_catalog.sha256(pg_catalog.pg_read_binary_file('pg_wal/{}', {}, {}, true)), 'hex')",
             part.file(Timeline(timeline)),
             part.offset,
             part.length
         );
-        if let Some(digest) = primary.value(&sql, deadline).await? {
-            return Ok(Some(digest));
+        match primary.value(&sql, deadline).await? {
+            Some(theirs) if theirs == digest => return Ok(Some(true)),
+            Some(_) => result = Some(false),
+            None => {}
         }
     }
-    Ok(None)
+    Ok(result)
 }
 
 /// A part of a WAL segment.

@@ -208,6 +208,8 @@ server_test!(
         let scratch = Scratch::new();
         let one = scratch.primary("pg1").await;
         let other = scratch.standby("pg2", &one).await;
+        let absent = scratch.standby("pg3", &one).await;
+        absent.stop(StopMode::Immediate).await;
         one.stop(StopMode::Fast).await;
         let shutdown = one.server.control_file(soon()).await.unwrap().data;
         other
@@ -237,6 +239,16 @@ server_test!(
         let outcome = other.server.rewind(&source, until()).await.unwrap();
         assert!(
             matches!(&outcome, RewindOutcome::Failed(why) if why.contains("two members created timeline")),
+            "{outcome:?}"
+        );
+
+        // After a further promotion, the histories name a fork, but not the first one.
+        other.start(Some(&absent)).await;
+        other.server.promote(soon()).await.unwrap();
+        other.until_primary().await;
+        let outcome = other.server.rewind(&source, until()).await.unwrap();
+        assert!(
+            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2")),
             "{outcome:?}"
         );
     }
