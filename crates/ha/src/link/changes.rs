@@ -192,8 +192,16 @@ pub fn unlink(scope: &str, name: &str) -> String {
     )
 }
 
-/// Copies the records into a replacement of all settings that has none. A file of settings does not express the wish to end a link.
+/// Copies the records into a replacement of all settings that has none. A file of settings does not express the wish to end a link,
+/// or to forget the damage of a backup.
 pub fn keep_records(stored: &Map, replacement: &mut Map) {
+    if let Some(results) = stored.get("backup").and_then(|it| it.get("results"))
+        && let backup @ (Value::Null | Value::Object(_)) =
+            replacement.entry("backup").or_insert(Value::Null)
+    {
+        // The results in a file are those of the day on which it was saved.
+        backup["results"] = results.clone();
+    }
     let is_record = |key: &String| [OWN_KEY, OTHERS_KEY].contains(&key.as_str());
     if !replacement.keys().any(is_record) {
         replacement.extend(stored.clone().into_iter().filter(|(key, _)| is_record(key)));

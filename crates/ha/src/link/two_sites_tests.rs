@@ -432,3 +432,22 @@ fn a_demotion_with_the_host_of_a_silent_site_uses_the_slot() {
 fn production_is_not_demoted_to_follow_its_standby_site() {
     assert!(Sites::after(&[Demote(Shop)]).is_writable(Shop));
 }
+
+#[test]
+fn replaced_settings_keep_the_results_of_backups() {
+    let config = |text: &str| serde_json::from_str::<primacy_config::Map>(text).unwrap();
+    let stored = config(r#"{"backup": {"daily": "01:00", "results": {"new": 1}}}"#);
+    for file in [
+        "{}",
+        r#"{"backup": null}"#,
+        r#"{"backup": {"results": {"old": 1}}}"#,
+    ] {
+        let mut replacement = config(file);
+        changes::keep_records(&stored, &mut replacement);
+        assert_eq!(
+            replacement,
+            config(r#"{"backup": {"results": {"new": 1}}}"#),
+            "{file}"
+        );
+    }
+}
