@@ -140,12 +140,14 @@ impl SiteWatch {
     }
 }
 
-/// Returns the cluster if this member must ask other sites: it leads, or receives no WAL, and so may soon lead or need a copy.
+/// Returns the cluster if this member must ask other sites: it leads, or may soon lead or need a copy.
 pub(crate) fn linked_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
     // A primary may continue without the store.
     static UNKNOWN: std::sync::LazyLock<Cluster> = std::sync::LazyLock::new(Cluster::default);
     let cluster = status.view.as_deref().unwrap_or(&UNKNOWN);
-    let is_needed = status.lease_until.is_some() || !streams(status);
+    // A standby leader releases its lock for a new copy, which the other site's reports permit.
+    let has_other_leader = cluster.leader_name().is_some_and(|it| *it != status.name);
+    let is_needed = status.lease_until.is_some() || !has_other_leader || !streams(status);
     (is_needed && may_be_linked(&status.scope, &status.global, cluster)).then_some(cluster)
 }
 
