@@ -117,7 +117,8 @@ fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
     );
     if upstream.accepts_writes {
         Some(format!(
-            "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}"
+            "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}. If a linked site \
+             is lost afterwards, repeat `promote-cluster`, so that it stays read-only when it returns"
         ))
     } else if missing > 0 {
         Some(format!(
