@@ -110,8 +110,8 @@ impl Machine {
         }
     }
 
-    /// Schedules a comparison if a member of a standby cluster does not stream. The remote cluster may have switched to a timeline that
-    /// excludes the local WAL, and nothing in this cluster's store would show it.
+    /// Schedules a comparison if a member of a standby cluster does not stream, or has never matched its linked site. The remote
+    /// cluster may have switched to a timeline that excludes the local WAL, and nothing in this cluster's store would show it.
     pub(crate) fn compare_with_remote(&mut self, now: Moment) {
         let known = &mut self.memory.divergence;
         let Some(section) = &self.global.standby_cluster else {
@@ -129,9 +129,15 @@ impl Machine {
                 .global
                 .upstream_hosts()
                 .any(|host| Some(host) == sender);
-            known.remote_compared_at = None;
-            known.streamed();
-            return;
+            // A replica that has missed the end of a test can stream the other site's WAL from its leader onto different data.
+            if known.has_matched_remote || self.global.upstream_site().is_none() {
+                known.remote_compared_at = None;
+                known.streamed();
+                return;
+            }
+            if known.state != (RewindState::Check { undecided: None }) {
+                known.streamed();
+            }
         }
         let reachable = section.host.is_some() || section.port.is_some();
         let settled = matches!(known.state, RewindState::Initial | RewindState::NotNeeded);
