@@ -58,7 +58,7 @@ release-notes:
 	@[ "$$TAG" = v$(VERSION) ] || { echo "TAG must be v$(VERSION), as in Cargo.toml" >&2; exit 1; }
 	@grep -qxF '## $(VERSION)' CHANGELOG.md || { echo "CHANGELOG.md needs the heading '## $(VERSION)', with nothing after it" >&2; exit 1; }
 	@mkdir -p target
-	awk '/^## / { is_wanted = $$2 == "$(VERSION)"; next } is_wanted' CHANGELOG.md > target/release-notes.md
+	awk '/^## / { is_wanted = $$2 == "$(VERSION)"; next } is_wanted' CHANGELOG.md > target/release-notes.txt
 
 release-files: dist book
 	rm -rf target/release-files

@@ -39,7 +39,7 @@ jobs:
         with:
           name: release
           path: |
-            target/release-notes.md
+            target/release-notes.txt
             target/release-files
           if-no-files-found: error
       - uses: actions/upload-pages-artifact@v3
@@ -55,7 +55,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           name: release
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file release-notes.md release-files/*
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file release-notes.txt release-files/*
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
