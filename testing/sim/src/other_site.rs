@@ -112,9 +112,9 @@ fn require_primary(world: &mut World, event: &str, since: Instant) {
     }
 }
 
-/// Judges the last moment of a test that lasts so long.
+/// Judges the last second of a test that lasts so long. Its end counts as another fault.
 pub(crate) fn test_begins(world: &mut World, lasts: Duration) {
-    world.after(lasts, |world| {
+    world.after(lasts.saturating_sub(Duration::from_secs(1)), |world| {
         let since = world.now().saturating_sub(liveness::allowed(world));
         require_primary(world, "a test of the other site", since);
     });
