@@ -339,7 +339,10 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
         remote,
         member,
         &json!({"profile": true, "routine": depth == Depth::Routine, "all_databases": depth == Depth::AllDatabases}),
-match depth { Depth::AllDatabases => REQUEST_TIMEOUT + ALL_DATABASES_TIMEOUT, Depth::Routine | Depth::Thorough => REQUEST_TIMEOUT, },
+        match depth {
+            Depth::AllDatabases => REQUEST_TIMEOUT + ALL_DATABASES_TIMEOUT,
+            Depth::Routine | Depth::Thorough => REQUEST_TIMEOUT,
+        },
     )
     .await;
     let problems = match &tests {
