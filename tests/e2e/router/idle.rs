@@ -49,7 +49,7 @@ async fn idle_backends_end_before_a_request_is_held() -> Result<()> {
             .await?;
         pool.push(session);
     }
-    // The sleep makes this transaction older than `LONG_TRANSACTION_AGE`, so no hold begins while it is open.
+    // No hold begins while an old transaction is open. The sleep gives this one its age.
     let mut old = connect(sql::SUPERUSER).await?;
     old.check("BEGIN; SELECT pg_sleep(1.5)", "").await?;
 
