@@ -199,15 +199,18 @@ impl WalsenderClient {
             "START_REPLICATION {slot}PHYSICAL {from} TIMELINE {}",
             timeline.0
         );
+        // The request holds the slot, which the standby's receiver needs. So it must not wait for WAL that does not exist yet.
+        let end = self.identify_system(deadline).await?;
+        let is_at_end = (end.timeline, end.lsn) == (timeline, from);
         self.bounded(deadline, async |client| {
             client.send_query(&sql).await?;
-            client.first_wal().await
+            client.first_wal(is_at_end).await
         })
         .await
     }
 
-    /// Waits for WAL or an error. A server without newer WAL sends neither.
-    async fn first_wal(&mut self) -> Result<(), Error> {
+    /// Waits for WAL or an error. At the end of the server's WAL, it is enough that the server accepts the request.
+    async fn first_wal(&mut self, is_at_end: bool) -> Result<(), Error> {
         loop {
             match self.buffer.first() {
                 Some(b'E') => {
@@ -217,6 +220,7 @@ impl WalsenderClient {
                     };
                 }
                 // CopyBothResponse comes before the server looks for the WAL. The parser does not know it.
+                Some(b'W') if is_at_end => return Ok(()),
                 Some(b'W') if self.buffer.len() >= 5 => {
                     let length = self.buffer[1..5].iter();
                     let length = length.fold(0, |length, byte| length << 8 | usize::from(*byte));

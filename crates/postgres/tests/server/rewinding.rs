@@ -594,7 +594,12 @@ server_test!(rewinding, a_standby_learns_why_it_does_not_stream, {
     let standby = scratch.standby("pg2", &primary).await;
     let server = &standby.server;
     let problem = async || server.streaming_problem(false, soon()).await.unwrap();
-    assert_eq!(problem().await, None);
+    // A request that waited 3 s for the WAL of this idle primary would keep the slot from the standby's receiver.
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(3);
+    assert_eq!(
+        server.streaming_problem(false, deadline).await.unwrap(),
+        None
+    );
     let restart = async |slot: Option<&str>| {
         standby.stop(StopMode::Fast).await;
         let target = RecoveryTarget {
