@@ -3,6 +3,7 @@
 mod handover;
 mod listeners;
 mod login;
+mod login_check;
 mod members;
 mod process;
 mod routes;

@@ -3,17 +3,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use primacy_model::routing::{DrainNotice, HbaHistory};
 use tokio::sync::watch;
 
+use crate::login_check::LoginCheck;
 use crate::members::{Connector, Facts, Sighting, Trials, Writes};
 use crate::routes::{Order, Port};
-
-/// Delay before a login tests whether a server runs. A crashed backend closes its socket just before the postmaster notices the crash.
-const LOGIN_CHECK_DELAY: Duration = Duration::from_millis(10);
 
 /// What the member's agent has last reported about the server.
 #[derive(Clone, Default)]
@@ -61,8 +59,7 @@ pub(crate) struct Server {
     /// The control connection, with the time since which it is open.
     control: Mutex<Option<(Arc<tokio_postgres::Client>, Instant)>>,
     pub(crate) connector: Arc<Connector>,
-    /// The start and the result of the last login that tested whether the server runs.
-    last_check: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    login_check: LoginCheck,
 }
 
 impl Server {
@@ -87,7 +84,7 @@ impl Server {
             last_barrier: Default::default(),
             control: Mutex::new(None),
             connector,
-            last_check: tokio::sync::Mutex::new(None),
+            login_check: LoginCheck::default(),
         }
     }
 
@@ -133,24 +130,13 @@ impl Server {
     /// Returns whether the server still runs and accepts logins. A session asks after its backend has ended, and gets `false` if the server is shutting down.
     ///
     /// The control connection cannot show this, because a shutdown signals one backend after the other. The postmaster refuses logins
-    /// before it signals the first one. Concurrent callers share a login.
+    /// before it signals the first one.
     pub(crate) async fn is_running(&self) -> bool {
-        let earliest = Instant::now() + LOGIN_CHECK_DELAY;
-        let check = async {
-            let mut last = self.last_check.lock().await;
-            if let Some((_, is_running)) = last.filter(|(start, _)| *start >= earliest) {
-                return is_running;
-            }
-            tokio::time::sleep(LOGIN_CHECK_DELAY).await;
-            let start = Instant::now();
-            let is_running = Box::pin(self.connector.is_running(&self.host, self.port)).await;
-            *last = Some((start, is_running));
-            is_running
-        };
+        let log_in = || Box::pin(self.connector.is_running(&self.host, self.port));
         tokio::select! {
             biased;
             () = self.gone() => false,
-            is_running = check => is_running,
+            is_running = self.login_check.run(log_in) => is_running,
         }
     }
 
