@@ -126,3 +126,20 @@ async fn a_drain_waits_for_the_question_about_the_last_id() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_insert_that_passes_a_drain_may_ask_for_its_id() -> Result<()> {
+    repeat(1, async |first, second| {
+        first.check("BEGIN; SELECT 1", "1").await?;
+        // The application computes for longer than a drain waits for an id.
+        tokio::time::sleep(Duration::from_millis(800)).await;
+        second
+            .check("INSERT INTO work SELECT FROM generate_series(1, 6)", "")
+            .await?;
+        first.check("COMMIT", "").await?;
+        second
+            .check("SELECT lastval() = max(id) FROM work", "t")
+            .await
+    })
+    .await
+}

@@ -183,6 +183,7 @@ struct Session {
     lost_locks: usize,
     /// The last restore before the login. The session must not continue in the data of a later one.
     restored_at: i64,
+    /// When the session got its order, or its last permission to pass a drain.
     ordered_at: Instant,
     /// The number of the transaction that may pass a drain.
     pass: Option<u64>,
@@ -292,6 +293,7 @@ impl Session {
                 Stop::Pass => {
                     if self.entry.may_pass.load(Acquire) && matches!(order, Order::Drain { .. }) {
                         (settled, self.pass) = (None, Some(self.transactions));
+                        self.ordered_at = Instant::now();
                         // The drain must count the session as busy without a gap.
                         self.entry.set_drained(None);
                         self.note_busy();
