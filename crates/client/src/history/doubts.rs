@@ -16,7 +16,7 @@ const COMMIT_MAX_AGE: SignedDuration = SignedDuration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {
     Start,
-    /// The agent has found a primary that was already running.
+    /// The agent has found a primary that was already running, or has first looked at it long after the promotion.
     End,
 }
 

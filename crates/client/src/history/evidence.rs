@@ -6,7 +6,7 @@ use primacy_ha::Rule;
 use primacy_model::{JournalEvent as Event, JournalKind, JournalRecord, Lsn, MemberName};
 
 use super::changes::{Commits, LeaderChange, Outage};
-use super::doubts::{Doubt, Signs};
+use super::doubts::{Doubt, Signs, agree};
 use super::losses::Loss;
 
 /// Maximum time between a sign of a failure and the loss of the leader lock. It is twice the default `primary_start_timeout`.
@@ -189,9 +189,14 @@ impl LeadershipEnd<'_> {
         let found_running = self.first(to, |it| {
             is!(Event::ServerStarted)(it) && Some(it.at) == writable
         });
+        // After a promotion, the agent may wait for the store before it looks at the server.
+        let seen_late = self
+            .first(to, is!(Event::Writable | Event::CommitsWait))
+            .filter(|it| Some(it.at) == writable && promoted.is_some() && !agree(it.at, promoted));
         LeaderChange {
             began,
             doubt: found_running
+                .or(seen_late)
                 .map(|_| Doubt::End)
                 .or(doubt)
                 .filter(|_| outage == Outage::Takeover),

@@ -124,7 +124,9 @@ fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
     } else if let Some(doubt) = change.doubt.filter(|_| !change.began_earlier) {
         text += match doubt {
             Doubt::Start => ". An estimate: no commit confirms when writes stopped",
-            Doubt::End => ". An estimate: PostgreSQL accepted writes before its agent saw it",
+            Doubt::End => {
+                ". An estimate: PostgreSQL may have accepted writes before its agent saw it"
+            }
         };
     }
     text

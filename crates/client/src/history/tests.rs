@@ -110,6 +110,36 @@ fn a_planned_outage_includes_the_hold_of_the_routers() {
 }
 
 #[test]
+fn an_end_that_the_agent_saw_late_is_an_estimate() {
+    for (between, writable, is_estimate) in [
+        (JournalEvent::Problem, 9700, false),
+        (JournalEvent::Problem, 12000, true),
+        (JournalEvent::CommitsWait, 12000, false),
+    ] {
+        let promoting = JournalEvent::Promoting {
+            position: primacy_model::Lsn(1),
+            last_commit: None,
+            is_restore: false,
+        };
+        let events = [
+            (0, "a", JournalEvent::StreamBegan),
+            (9200, "b", promoting),
+            (9500, "b", JournalEvent::Promoted),
+            (9600, "b", between),
+            (writable, "b", JournalEvent::Writable),
+        ];
+        let records = events.map(|(millisecond, leader, event)| {
+            let at = Timestamp::from_millisecond(millisecond).unwrap();
+            let mut record = JournalRecord::event(at, "b".into(), "x");
+            (record.leader, record.event) = (Some(leader.into()), Some(event));
+            record
+        });
+        let changes = LeaderChange::of_journal(&MergedJournal::new(records.into()));
+        assert_eq!(changes[0].doubt == Some(doubts::Doubt::End), is_estimate);
+    }
+}
+
+#[test]
 fn an_outage_without_another_leader_is_a_change_too() {
     let sentence = |lines| changes(lines)[0].sentence();
     assert!(sentence("5000|b||no member leads").ends_with("No successor is recorded."));
