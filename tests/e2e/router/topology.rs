@@ -139,7 +139,8 @@ async fn the_control_connection_and_the_stop() -> Result<()> {
     // The driver closes its statement in the background, and a request in flight would end the session.
     victim.check_connection().await?;
     processes::signal(Pid::from_raw(pid), Signal::SIGKILL);
-    wait_log(&router, "is gone").await?;
+    // The control connection may miss a short recovery.
+    wait_log(&router, "it listens for notifications").await?;
     server_port(&idle).await?;
     server_port(&victim).await?;
     ensure!(server_port(&session).await.is_err());
