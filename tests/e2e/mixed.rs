@@ -5,7 +5,7 @@ use std::time::Duration;
 use Implementation::{Patroni, Primacy};
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Implementation, StoreKind, TestCluster, wait_until};
+use primacy_testkit::{Implementation, StoreKind, TestCluster, sql, wait_until};
 use serde_json::{Value, json};
 
 use crate::slots;
@@ -110,6 +110,56 @@ async fn each_takes_over_from_the_other() -> Result<()> {
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
+}
+
+/// Patroni compares only the numbers of timelines. So it follows without a rewind, and its position seems to be ahead of the leader's.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_refuses_a_member_on_another_timeline_of_the_same_number() -> Result<()> {
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .members(2)
+        .patroni(&[1])
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("maximum_lag_on_failover", json!(1 << 30))
+        .start()
+        .await?;
+    if cluster.leader().await? == 1 {
+        cluster.control_ok(&["switchover", "--force"]).await?;
+        ensure!(cluster.wait_healthy().await? == 0);
+    }
+    let [ours, theirs] = [0, 1].map(|it| cluster.agents[it].postgres_port);
+    let (recovery, name) = (cluster.timing.recovery(), cluster.agents[1].name.clone());
+    cluster.agents[0].sigterm(recovery).await?;
+    cluster.wait_new_leader(0).await?;
+    sql::execute(theirs, "CREATE TABLE lost (); SELECT pg_switch_wal()").await?;
+    cluster.agents[1].kill_node().await?;
+    cluster.start_agent(0)?;
+    cluster.wait_leader_other_than(1, recovery).await?;
+    sql::execute(ours, "CREATE TABLE kept ()").await?;
+
+    cluster.start_agent(1)?;
+    wait_until("a refused switchover", recovery * 2, async || {
+        let command = ["switchover", "--force", "--candidate", &name];
+        cluster.control(&command).await?;
+        let log = cluster.agents[0].log();
+        ensure!(log.contains("has confirmed no WAL") || log.contains("handing over"));
+        Ok(())
+    })
+    .await?;
+    sql::execute(
+        cluster.agents[cluster.leader().await?].postgres_port,
+        "TABLE kept",
+    )
+    .await?;
+
+    cluster
+        .control_ok(&["reinit", SCOPE, &name, "--force", "--wait"])
+        .await?;
+    cluster.wait_healthy().await?;
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    ensure!(cluster.wait_healthy().await? == 1);
+    sql::execute(theirs, "TABLE kept").await?;
+    cluster.pass();
+    Ok(())
 }
 
 /// Each implementation's commands work with the other's agents.

@@ -276,8 +276,10 @@ impl Progress {
         // A cascaded standby has only its own report, and so has a standby whose stream has ended.
         let confirmed = sent.or(Some(report.position)).max(self.confirmed);
         let flushed = own.map(|it| it.flush_lsn);
-        let confirms =
-            confirmed >= flushed || self.confirmed.is_some() && confirmed > self.confirmed;
+        // A position beyond the primary's proves nothing. Either it is the newer observation, or the member has other WAL, on a timeline of
+        // the same number. Patroni does not notice that, and reports such a member as streaming.
+        let has_all = flushed.is_none() || confirmed == flushed;
+        let confirms = has_all || self.confirmed.is_some() && confirmed > self.confirmed;
         self.unconfirmed_since = (!confirms).then(|| self.unconfirmed_since.unwrap_or(now));
         self.confirmed = confirmed;
 

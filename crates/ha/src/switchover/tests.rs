@@ -273,6 +273,15 @@ fn switchover_catch_up_refuses_a_candidate_that_confirms_nothing() {
 }
 
 #[test]
+fn switchover_catch_up_refuses_a_candidate_that_stands_beyond_the_primary() {
+    let stands = |_, it: &mut crate::PeerReport| it.position = Lsn(HERE + 800);
+    assert_eq!(end_of_wait(to_pg2(), stands), (10, false));
+    // A report can be newer than the primary's own position.
+    let moves = |second, it: &mut crate::PeerReport| it.position = Lsn(HERE + 800 + second);
+    assert_eq!(end_of_wait(to_pg2(), moves), (1, true));
+}
+
+#[test]
 fn switchover_catch_up_outlasts_a_slow_rest_unless_the_backlog_returns() {
     let grows_by = |rate: u64| {
         move |second: u64, it: &mut crate::PeerReport| {
