@@ -62,7 +62,9 @@ impl Server {
             timelines: theirs.iter().map(|it| it.0).collect(),
             deadline,
         });
-        if fork.lsn <= identity.lsn {
+        // A fork after the local WAL does not explain a divergence.
+        let is_too_late = has_diverged && fork.lsn > segments.end();
+        if fork.lsn <= identity.lsn && !is_too_late {
             // The histories suffice if the content cannot be compared.
             let (number, end) = (
                 fork.lsn.0.saturating_sub(1) / segments.size,
@@ -127,7 +129,7 @@ impl Comparison<'_> {
     /// Returns a position before `end` at which, or just before which, the first record begins that the leader lacks.
     async fn first_difference(&self, end: Lsn) -> Result<Lsn, Error> {
         let size = self.segments.size;
-        let mut end = end.0.min((self.segments.last + 1) * size);
+        let mut end = end.min(self.segments.end()).0;
         while end > self.segments.start().0 {
             let (number, start) = ((end - 1) / size, (end - 1) / size * size);
             match self.of(number, 0..end - start).await? {

@@ -67,6 +67,10 @@ impl Segments {
         Lsn(self.first * self.size)
     }
 
+    pub(super) fn end(&self) -> Lsn {
+        Lsn((self.last + 1) * self.size)
+    }
+
     /// Returns the numbers of the segments from this position on.
     pub(super) fn from(&self, position: Lsn) -> RangeInclusive<u64> {
         self.first.max(position.0 / self.size)..=self.last

@@ -607,6 +607,34 @@ server_test!(
 
 server_test!(
     salvaging,
+    commits_are_found_if_the_histories_name_a_fork_after_the_local_wal,
+    {
+        let scratch = Scratch::new();
+        let (old, new) = pair(&scratch, "CREATE TABLE t (v int)").await;
+        let twin = scratch.standby("pg3", &old).await;
+        old.stop(StopMode::Fast).await;
+        for node in [&new, &twin] {
+            node.server.promote(soon()).await.unwrap();
+            node.until_primary().await;
+        }
+        twin.sql("INSERT INTO t VALUES (1)");
+        twin.stop(StopMode::Fast).await;
+        // The leader ends its own timeline 2 in a segment of which the twin has no file.
+        for _ in 0..4 {
+            new.sql("INSERT INTO t VALUES (2)");
+            new.sql("SELECT pg_switch_wal()");
+        }
+        new.stop(StopMode::Fast).await;
+        new.start(Some(&old)).await;
+        new.server.promote(soon()).await.unwrap();
+        new.until_primary().await;
+        let lost = salvage(&twin, &new).await;
+        assert_eq!((lost.count, lost.saved), (Some(1), Saved::Rows), "{lost:?}");
+    }
+);
+
+server_test!(
+    salvaging,
     a_standby_has_the_rows_that_it_has_not_replayed,
     {
         let scratch = Scratch::new();
