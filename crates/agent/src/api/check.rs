@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::answer::Answer;
-use super::peer_tests::PeerTests;
+use super::peer_trials::PeerTrials;
 use super::{Api, profile};
 use crate::overload::unless_overloaded;
 use crate::problems::CheckRequest;
@@ -146,7 +146,7 @@ impl Api {
         };
         let (status, effective) = (self.published(), Arc::clone(&configuration.borrow()));
         let section = &effective.local.postgresql;
-        let peers = PeerTests {
+        let peers = PeerTrials {
             status: &status,
             server,
             client: self.peers(),

@@ -21,7 +21,7 @@ mod made;
 mod members;
 mod metrics;
 mod operations;
-mod peer_tests;
+mod peer_trials;
 mod profile;
 mod read;
 mod restart;

@@ -21,7 +21,7 @@ use crate::upstream::conninfo;
 /// Maximum time for one request or login. A login is given up after three seconds.
 const TEST_TIMEOUT: Duration = Duration::from_secs(4);
 
-pub(super) struct PeerTests<'a> {
+pub(super) struct PeerTrials<'a> {
     pub(super) status: &'a StatusSnapshot,
     pub(super) server: &'a Server,
     pub(super) client: HttpClient,
@@ -30,7 +30,7 @@ pub(super) struct PeerTests<'a> {
     pub(super) is_routine: bool,
 }
 
-impl PeerTests<'_> {
+impl PeerTrials<'_> {
     pub(super) async fn run(&self) -> (BTreeMap<MemberName, PeerContact>, Vec<Problem>) {
         let cluster = self.status.view(Instant::now());
         let mut tests = Vec::new();
