@@ -8,7 +8,7 @@ use primacy_testkit::{Disk, Failover, Pid, Scratch, Signal, processes, programs,
 
 use super::*;
 
-const MANUAL: &str = include_str!("../../../docs/operate/troubleshooting.md");
+const MANUAL: &str = include_str!("../../../docs/operate/lost-commits.md");
 /// The number of commits that each scenario loses.
 const LOST: usize = 20;
 const ITEMS: &str = "SELECT string_agg(item, ',' ORDER BY item) FROM orders";

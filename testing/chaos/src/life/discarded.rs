@@ -16,7 +16,7 @@ const MARK: &str = "CREATE TABLE discarded ()";
 const HAS_MARK: &str = "SELECT to_regclass('discarded') IS NOT NULL";
 
 impl Life {
-    /// sites.md, "Test the standby site".
+    /// standby-cluster.md, "Test disaster recovery".
     pub(super) async fn test_west(&mut self, fault: Variant, calm: &Calm) -> Result<()> {
         self.promote_for_test().await?;
         self.disturb_shop(fault, calm).await?;

@@ -1,4 +1,4 @@
-//! The standby cluster `west` of sites.md, and the loss of the link or of a site.
+//! The standby cluster `west` of standby-cluster.md, and the loss of the link or of a site.
 //!
 //! The router and the archive belong to `shop`, so each step ends with `shop` as the primary site.
 
@@ -20,7 +20,7 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const ISOLATION_DELAY: Duration = Duration::from_secs(2);
 
 impl Life {
-    /// sites.md, "A second site". With three members, one is outside `/sync` when `west` has been the primary site.
+    /// standby-cluster.md, "Create a standby cluster". With three members, one is outside `/sync` when `west` has been the primary site.
     pub(super) async fn link(&mut self, inviter: Node) -> Result<()> {
         self.expect(Some(Promise::PLANNED));
         let [first, second, third] = [(); 3].map(|()| self.new_west_member());
@@ -91,7 +91,7 @@ impl Life {
         self.hosts.boot(&west).await
     }
 
-    /// sites.md, "A site is lost" and "The lost site returns". The hosts boot before the operator acts.
+    /// standby-cluster.md, "Fail over to the standby cluster" and "Rejoin the former primary cluster". The hosts boot before the operator acts.
     pub(super) async fn lose_site(&mut self, calm: &Calm) -> Result<()> {
         let (shop, former) = (Node::hosts(&self.nodes), calm.roles.leader);
         self.block_link().await?;

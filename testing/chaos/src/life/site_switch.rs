@@ -1,4 +1,4 @@
-//! sites.md, "Switch sites": to `west` and back, also with a fault in the middle. No row may be lost.
+//! standby-cluster.md, "Switch over to the standby cluster": to `west` and back, also with a fault in the middle. No row may be lost.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Creates the cluster `shop` with the commands of quickstart.md, adopt.md, and sites.md.
+//! Creates the cluster `shop` with the commands of quickstart.md, adopt.md, sites.md, and standby-cluster.md.
 
 use anyhow::Result;
 

@@ -154,7 +154,7 @@ async fn take_over(
             .request(member.key(&cluster)?, Method::POST, "restart", json!({}))
             .await;
         result.map_err(|error| {
-            Failure::refused(format!("{error}. `journalctl -u primacy` has the log. Run the command again, or go back as adopt.md in the manual describes"))
+            Failure::refused(format!("{error}. `journalctl -u primacy` has the log. Run the command again, or roll back as adopt.md in the manual describes"))
         })?;
     }
     let session = connect().await?;
