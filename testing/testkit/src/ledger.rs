@@ -171,8 +171,18 @@ impl Ledger {
 
     /// Like [`Self::verify_single_writer`], but a server may take over the timeline number of one whose last commit is `lost`.
     ///
-    /// That happens in asynchronous mode if a new primary fails before any standby has its timeline.
+    /// That happens in asynchronous mode if a new primary fails before any standby has its timeline. No server may return to a timeline
+    /// that it has left, because each promotion gives it a higher number.
     pub fn verify_single_writer_with_losses(&self, lost: &BTreeSet<Entry>) -> Result<()> {
+        let writer = |it: &Acknowledged| (it.port, it.timeline);
+        let mut earlier = BTreeSet::new();
+        for turn in self.acknowledged.chunk_by(|a, b| writer(a) == writer(b)) {
+            let (port, timeline) = writer(&turn[0]);
+            ensure!(
+                earlier.insert((port, timeline)),
+                "server {port} acknowledged commits on timeline {timeline} before and after another primary"
+            );
+        }
         let reuses_number = |last: &Acknowledged, next: &Acknowledged| {
             last.timeline == next.timeline && last.port != next.port && lost.contains(&last.entry)
         };
@@ -263,15 +273,20 @@ mod tests {
 
     #[test]
     fn a_timeline_number_passes_on_only_after_a_loss_and_without_overlap() {
-        let passes = |ports: &[i32], lost_port: i32| {
+        let passes = |ports: &[i32], lost_ports: &[i32]| {
             let ledger = ledger(&Vec::from_iter(ports.iter().map(|&port| (port, 7))));
-            let lost = ledger.acknowledged.iter().filter(|it| it.port == lost_port);
+            let lost = ledger
+                .acknowledged
+                .iter()
+                .filter(|it| lost_ports.contains(&it.port));
             let lost = lost.map(|it| it.entry).collect();
             ledger.verify_single_writer_with_losses(&lost).is_ok()
         };
-        assert!(passes(&[1, 1, 2, 2], 1));
-        assert!(!passes(&[1, 1, 2, 2], 0));
-        assert!(!passes(&[1, 2, 1, 2], 1));
-        assert!(!passes(&[1, 2, 1], 2));
+        assert!(passes(&[1, 1, 2, 2], &[1]));
+        assert!(passes(&[1, 2, 3], &[1, 2]));
+        assert!(!passes(&[1, 1, 2, 2], &[]));
+        assert!(!passes(&[1, 2, 1, 2], &[1]));
+        assert!(!passes(&[1, 2, 1], &[2]));
+        assert!(!passes(&[1, 2, 1, 2], &[1, 2]));
     }
 }
