@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 
+use crate::account::Executable;
 use crate::process::{of_demo, postmaster, runs_server, signal};
 use crate::setup::{DIRECTORY_PREFIX, data_directories};
 
@@ -31,8 +32,12 @@ pub(crate) struct Cleaner {
 }
 
 impl Cleaner {
-    pub(crate) fn start(directory: &Path, keep: bool) -> anyhow::Result<Self> {
-        let mut command = primacy_fence::own_program();
+    pub(crate) fn start(
+        executable: &Executable,
+        directory: &Path,
+        keep: bool,
+    ) -> anyhow::Result<Self> {
+        let mut command = executable.command();
         command.args(["demo", "--clean-up"]).arg(directory);
         if keep {
             command.arg("--keep");

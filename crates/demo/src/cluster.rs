@@ -295,7 +295,7 @@ fn spawn(setup: &Setup, arguments: &[&str], config: &Path, log: &Path) -> anyhow
         .mode(0o600)
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
-    let mut command = setup.program();
+    let mut command = setup.executable.command();
     command
         .args(arguments)
         .arg(config)
@@ -310,9 +310,6 @@ fn spawn(setup: &Setup, arguments: &[&str], config: &Path, log: &Path) -> anyhow
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
-    if let Some(account) = setup.account {
-        command.uid(account.uid.as_raw()).gid(account.gid.as_raw());
-    }
     Ok(command.spawn()?)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The `cleanup` module removes all processes and files, even if the demo is killed.
 
+mod account;
 mod cleanup;
 mod cluster;
 mod events;
@@ -99,13 +100,14 @@ async fn run_demo(mut args: DemoArgs) -> anyhow::Result<ExitCode> {
     );
     // Install the signal handlers before there is anything to clean up.
     let interrupted = interruption()?;
+    let executable = account::leave_root()?;
     let bin_dir = setup::find_bin_dir(args.bin_dir.as_deref())?;
     let directory = setup::create_directory()?;
     let kept = args.keep.then(|| directory.clone());
-    let cleaner = Cleaner::start(&directory, args.keep)
+    let cleaner = Cleaner::start(&executable, &directory, args.keep)
         .inspect_err(|_| _ = std::fs::remove_dir(&directory))?;
     let demo = async {
-        let setup = Setup::new(directory, &bin_dir)?;
+        let setup = Setup::new(executable, directory, &bin_dir)?;
         match args.scenario {
             Some(fault) => run_scenario(setup, fault, &args).await,
             None => interactive::run(Arc::new(Demo::start(setup)?), args.verbose)

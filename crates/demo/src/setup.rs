@@ -1,22 +1,19 @@
-//! Prepares the demo: PostgreSQL's programs, an unprivileged user, free ports, a directory, and the members' configurations.
+//! Prepares the demo: PostgreSQL's programs, free ports, a directory, and the members' configurations.
 
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, bail};
 use itertools::Itertools;
-use nix::unistd::{Gid, Uid, User, geteuid};
-use primacy_fence::own_program;
 use rand::Rng;
+
+use crate::account::Executable;
 
 pub(crate) const DIRECTORY_PREFIX: &str = "primacy-demo-";
 pub(crate) const MEMBERS: usize = 3;
-/// Users to run the members as if root starts the demo, in order of preference.
-const UNPRIVILEGED: [&str; 2] = ["postgres", "nobody"];
 /// Programs that an agent runs.
 const PROGRAMS: [&str; 6] = [
     "postgres",
@@ -29,13 +26,6 @@ const PROGRAMS: [&str; 6] = [
 
 /// The cluster's `ttl`.
 pub(crate) const TTL_SECONDS: u64 = 5;
-
-/// The user that agents and servers run as if root starts the demo.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Account {
-    pub(crate) uid: Uid,
-    pub(crate) gid: Gid,
-}
 
 /// The paths and addresses of one member.
 #[derive(Clone, Debug)]
@@ -63,11 +53,9 @@ impl MemberLayout {
 }
 
 /// The files and settings prepared before the first agent starts.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Setup {
-    pub(crate) account: Option<Account>,
-    /// A copy of this executable, if `account` may not execute the original.
-    executable_copy: Option<PathBuf>,
+    pub(crate) executable: Executable,
     pub(crate) directory: PathBuf,
     pub(crate) members: Vec<MemberLayout>,
     /// The addresses of the router: for the primary, for reading, and for its metrics.
@@ -84,62 +72,30 @@ fn member_name(index: usize) -> String {
     format!("pg{}", index + 1)
 }
 
-/// Creates the demo's empty directory.
+/// Creates the demo's empty directory in `TMPDIR`, or in `/tmp` if that is closed to this user, as root's `TMPDIR` often is.
 pub(crate) fn create_directory() -> anyhow::Result<PathBuf> {
-    let mut parent = std::env::temp_dir();
-    if geteuid().is_root() && !is_reached_by_others(&parent) {
-        parent = PathBuf::from("/tmp");
-    }
-    let directory = tempfile::Builder::new()
-        .prefix(DIRECTORY_PREFIX)
-        .tempdir_in(&parent)
-        .with_context(|| format!("cannot create a directory in {}", parent.display()))?
-        .keep();
-    directory
-        .canonicalize()
-        .with_context(|| format!("cannot follow {}", directory.display()))
-}
-
-/// Returns true if other users can traverse the directory and its ancestors. Root's TMPDIR is often closed to the members' user.
-fn is_reached_by_others(directory: &Path) -> bool {
-    directory.ancestors().all(|dir| {
-        fs::metadata(dir).is_ok_and(|metadata| metadata.permissions().mode() & 0o001 != 0)
-    })
-}
-
-/// Whether the permissions of this executable let every user read and execute it. Those of its directory do not matter.
-fn is_executable_by_others() -> io::Result<bool> {
-    let mode = fs::metadata(own_program().get_program())?
-        .permissions()
-        .mode();
-    Ok(mode & 0o005 == 0o005)
-}
-
-fn copy_executable(directory: &Path) -> anyhow::Result<PathBuf> {
-    let copy = directory.join("primacy");
-    fs::copy(own_program().get_program(), &copy)
-        .with_context(|| format!("cannot copy this executable to {}", copy.display()))?;
-    fs::set_permissions(&copy, fs::Permissions::from_mode(0o755))?;
-    Ok(copy)
+    let create = |parent: &Path| {
+        let directory = tempfile::Builder::new()
+            .prefix(DIRECTORY_PREFIX)
+            .tempdir_in(parent)?;
+        directory.keep().canonicalize()
+    };
+    let parent = std::env::temp_dir();
+    create(&parent)
+        .or_else(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => create(Path::new("/tmp")),
+            _ => Err(error),
+        })
+        .with_context(|| format!("cannot create a directory in {}", parent.display()))
 }
 
 impl Setup {
-    /// Returns a command that starts this executable for `account`.
-    pub(crate) fn program(&self) -> Command {
-        self.executable_copy
-            .as_ref()
-            .map_or_else(own_program, Command::new)
-    }
-
     /// Creates the members' directories and configuration files in `directory`.
-    pub(crate) fn new(directory: PathBuf, bin_dir: &Path) -> anyhow::Result<Self> {
-        let account = unprivileged_account()?;
-        let executable_copy = match account {
-            Some(_) if !is_executable_by_others()? => Some(copy_executable(&directory)?),
-            _ => None,
-        };
-        give(&directory, account)?;
-
+    pub(crate) fn new(
+        executable: Executable,
+        directory: PathBuf,
+        bin_dir: &Path,
+    ) -> anyhow::Result<Self> {
         let ports = free_ports(3 * MEMBERS + 3)?;
         let members: Vec<MemberLayout> = (0..MEMBERS)
             .map(|index| {
@@ -155,8 +111,7 @@ impl Setup {
             })
             .collect();
         let setup = Setup {
-            account,
-            executable_copy,
+            executable,
             directory,
             members,
             router: [0, 1, 2]
@@ -168,15 +123,13 @@ impl Setup {
         for member in &setup.members {
             fs::create_dir(&member.dir)
                 .with_context(|| format!("cannot create {}", member.dir.display()))?;
-            give(&member.dir, account)?;
             let text = setup.config(member, bin_dir, &raft_password, &replication_password);
-            write_private(&member.config(), &text, account)?;
+            write_private(&member.config(), &text)?;
         }
-        write_private(&setup.router_file("yml"), &setup.router_config(), account)?;
+        write_private(&setup.router_file("yml"), &setup.router_config())?;
         write_private(
             &setup.router_file("pgpass"),
             &format!("*:*:*:postgres:{}\n", setup.password),
-            account,
         )?;
         Ok(setup)
     }
@@ -307,15 +260,7 @@ fn random_password() -> String {
     format!("{:032x}", rand::rng().random::<u128>())
 }
 
-fn give(path: &Path, account: Option<Account>) -> anyhow::Result<()> {
-    let Some(Account { uid, gid }) = account else {
-        return Ok(());
-    };
-    chown(path, Some(uid.as_raw()), Some(gid.as_raw()))
-        .with_context(|| format!("cannot give {} to user {uid}", path.display()))
-}
-
-fn write_private(path: &Path, text: &str, account: Option<Account>) -> anyhow::Result<()> {
+fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::io::Write;
     fs::OpenOptions::new()
         .write(true)
@@ -323,26 +268,7 @@ fn write_private(path: &Path, text: &str, account: Option<Account>) -> anyhow::R
         .mode(0o600)
         .open(path)
         .and_then(|mut file| file.write_all(text.as_bytes()))
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    give(path, account)
-}
-
-/// PostgreSQL refuses to run as root, and so do the agents.
-fn unprivileged_account() -> anyhow::Result<Option<Account>> {
-    if !geteuid().is_root() {
-        return Ok(None);
-    }
-    for name in UNPRIVILEGED {
-        let user = User::from_name(name).context("cannot read the list of users")?;
-        if let Some(User { uid, gid, .. }) = user.filter(|user| !user.uid.is_root()) {
-            return Ok(Some(Account { uid, gid }));
-        }
-    }
-    bail!(
-        "PostgreSQL does not run as root, and none of the users {} exists; \
-         start the demo as an ordinary user",
-        UNPRIVILEGED.join(", ")
-    )
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Returns free ports below the ephemeral range. Otherwise an outgoing connection could take a dead member's port and block its restart.
@@ -373,7 +299,7 @@ pub(crate) fn find_bin_dir(asked: Option<&Path>) -> anyhow::Result<PathBuf> {
             return Ok(dir.canonicalize()?);
         };
         bail!(
-            "{} has no program {missing}; --bin-dir takes the directory of PostgreSQL's server programs",
+            "{} has no program {missing} that an unprivileged user can reach; --bin-dir takes the directory of PostgreSQL's server programs",
             dir.display()
         );
     }
@@ -468,18 +394,6 @@ mod tests {
             assert!((12_000..32_000).contains(&port));
             TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         }
-    }
-
-    #[test]
-    fn closed_directories_are_noticed() {
-        let directory = tempfile::tempdir_in("/tmp").unwrap();
-        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        let open = directory.path().join("open");
-        fs::create_dir(&open).unwrap();
-        fs::set_permissions(&open, fs::Permissions::from_mode(0o755)).unwrap();
-        assert!(!is_reached_by_others(&open));
-        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o711)).unwrap();
-        assert!(is_reached_by_others(&open));
     }
 
     #[test]
