@@ -44,6 +44,8 @@ pub struct LeaderChange {
     pub(super) is_blocked: bool,
     /// No agent that has a journal was running when the outage began.
     pub(super) began_earlier: bool,
+    /// The former primary had a problem with its disk, so writes may have failed before `began`.
+    pub(super) had_disk_problem: bool,
     pub(super) doubt: Option<Doubt>,
     /// When an earlier change began, if no leader has accepted writes since.
     pub(super) continues: Option<Timestamp>,
@@ -105,7 +107,7 @@ impl LeaderChange {
                     journal.slice(settled, *lost.unwrap_or(&Timestamp::MAX)),
                 );
                 for restart in &mut found {
-                    restart.doubt_failing_writes(journal);
+                    restart.note_disk_problem(journal);
                 }
                 changes.extend(
                     found
@@ -129,10 +131,11 @@ impl LeaderChange {
                 until,
             };
             let mut change = end.change(successor);
-            change.doubt_failing_writes(journal);
+            change.note_disk_problem(journal);
             if let Some(earlier) = changes.last().filter(|it| it.is_unfinished()) {
                 change.continues = Some(earlier.outage_began());
                 change.doubt = earlier.doubt.or(change.doubt);
+                change.had_disk_problem = earlier.had_disk_problem;
             }
             let until_then = journal.slice(Timestamp::MIN, change.ended());
             change.missing = change

@@ -64,17 +64,16 @@ impl Signs {
 }
 
 impl LeaderChange {
-    /// Doubts the start if writes may have been failing: PostgreSQL reports the time of an abort like that of a commit.
-    pub(super) fn doubt_failing_writes(&mut self, journal: &MergedJournal) {
+    /// Notes whether writes may have been failing. The last commit cannot rule that out, because PostgreSQL reports the time of an abort
+    /// like that of a commit.
+    pub(super) fn note_disk_problem(&mut self, journal: &MergedJournal) {
         let earlier = journal.slice(Timestamp::MIN, self.began).iter().rev();
         // An agent that starts reports each problem again.
         let own = earlier
             .filter(|it| Some(&it.member) == self.from.as_ref())
             .take_while(|it| it.event != Some(JournalEvent::AgentStarted));
         let had = |kind| own.clone().find_map(|it| it.begins_problem(kind)) == Some(true);
-        if had(ProblemKind::DiskSpace) || had(ProblemKind::CannotWrite) {
-            self.doubt.get_or_insert(Doubt::Start);
-        }
+        self.had_disk_problem = had(ProblemKind::DiskSpace) || had(ProblemKind::CannotWrite);
     }
 }
 

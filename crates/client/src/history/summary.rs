@@ -79,6 +79,8 @@ pub fn summary(
 }
 
 fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
+    const DISK_PROBLEM: &str =
+        "the primary had a problem with its disk, so writes may have failed earlier too";
     let since = |end: Timestamp| span(end.duration_since(change.outage_began()));
     let mut text = match (change.is_unfinished(), longest_wait(change)) {
         _ if change.outage == Outage::StandbyCluster => format!(
@@ -99,11 +101,19 @@ fn duration(change: &LeaderChange, present: Option<&Cluster>) -> String {
                 since(Timestamp::now())
             )
         }
+        (true, _) if present.is_some() && change.had_disk_problem => format!(
+            "at least {} without writes so far; {DISK_PROBLEM}",
+            since(Timestamp::now())
+        ),
         (true, _) if present.is_some() => {
             format!("{} without writes so far", since(Timestamp::now()))
         }
         _ if change.began_earlier => format!(
             "at least {} without writes; the start is missing, because the agent was down too",
+            since(change.ended())
+        ),
+        _ if change.had_disk_problem => format!(
+            "at least {} without writes; {DISK_PROBLEM}",
             since(change.ended())
         ),
         (false, _) if change.outage == Outage::Restart => {

@@ -4,7 +4,6 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use primacy_model::{History, JournalEvent, JournalKind, JournalReason, Problem, ProblemKind};
 
-use super::doubts::Doubt;
 use super::*;
 use crate::history::MergedJournal;
 
@@ -373,7 +372,7 @@ fn an_outage_is_confirmed_by_the_last_commit_or_is_an_estimate() {
 }
 
 #[test]
-fn an_outage_after_failing_writes_is_an_estimate() {
+fn an_outage_after_failing_writes_is_a_lower_limit() {
     let problem = |member: &str, text: String| {
         let mut record = with_event(0, member, "a", JournalEvent::Problem);
         record.text = text;
@@ -384,18 +383,19 @@ fn an_outage_after_failing_writes_is_an_estimate() {
     let ended = || problem("a", "problem ended [postgres.disk-space]".into());
     let refused = || begins("a", ProblemKind::CannotWrite);
     let started = with_event(0, "a", "a", JournalEvent::AgentStarted);
-    for (before, doubt) in [
-        (vec![full()], Some(Doubt::Start)),
-        (vec![full(), refused(), ended()], Some(Doubt::Start)),
-        (vec![full(), ended()], None),
-        (vec![full(), started], None),
-        (vec![begins("a", ProblemKind::NotStreaming)], None),
-        (vec![begins("b", ProblemKind::DiskSpace)], None),
+    for (before, length) in [
+        (vec![full()], "at least 10.0 s"),
+        (vec![full(), refused(), ended()], "at least 10.0 s"),
+        (vec![full(), ended()], "10.0 s"),
+        (vec![full(), started], "10.0 s"),
+        (vec![begins("a", ProblemKind::NotStreaming)], "10.0 s"),
+        (vec![begins("b", ProblemKind::DiskSpace)], "10.0 s"),
     ] {
         let (changes, _) = explain_takeover(&[SWITCHOVER, CLOSED], 20);
         let mut change = changes[0].clone();
-        change.doubt_failing_writes(&MergedJournal::new(before.clone()));
-        assert_eq!(change.doubt, doubt, "{before:?}");
+        change.note_disk_problem(&MergedJournal::new(before.clone()));
+        let [_, _, (_, answer), ..] = summary(&change, None, &TimeZone::UTC);
+        assert!(answer.starts_with(length), "{before:?}: {answer}");
     }
 }
 
