@@ -7,15 +7,22 @@
 //! A zombie counts as dead: an orphan may wait a while for pid 1 to collect it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::fmt::Display;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, setfsgid, setfsuid};
+
+use crate::account::is_root;
 
 /// The environment variable that names the scratch directory a process belongs to.
 pub const MARK: &str = "PRIMACY_TEST_SCRATCH";
+/// Maximum time for an immediate shutdown. It takes milliseconds, unless the test has frozen a backend.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Marks the command's process and its descendants as belonging to `scratch`.
 pub fn mark(command: &mut Command, scratch: &Path) {
@@ -32,6 +39,29 @@ pub fn signal(pid: Pid, signal: Signal) {
     let _ = kill(pid, signal);
 }
 
+/// Reads `/proc/PID/NAME`, if necessary as the user of that process.
+///
+/// Entries such as `environ`, `exe`, and `fd` of another user's process need `CAP_SYS_PTRACE`, which root does not have in a container.
+pub fn inspect<T>(
+    pid: impl Display,
+    name: &str,
+    read: impl Fn(PathBuf) -> io::Result<T>,
+) -> io::Result<T> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    match read(process.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_root() => {
+            let owner = std::fs::metadata(&process)?;
+            // These calls affect only this thread.
+            let own = (setfsuid(owner.uid().into()), setfsgid(owner.gid().into()));
+            let result = read(process.join(name));
+            setfsuid(own.0);
+            setfsgid(own.1);
+            result
+        }
+        result => result,
+    }
+}
+
 /// The pid in a `postmaster.pid`, if that postmaster is alive.
 pub fn postmaster_pid(data_dir: &Path) -> Option<Pid> {
     let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
@@ -44,10 +74,24 @@ pub fn descendants(root: Pid) -> BTreeSet<Pid> {
     descendants_of(&BTreeSet::from([root]), &live_processes())
 }
 
+/// Gives the server of this directory time for an immediate shutdown. A killed server would leave a megabyte in `/dev/shm`, which has
+/// only 64 MB in a container.
+pub fn quit_server(data_dir: &Path) {
+    let Some(pid) = postmaster_pid(data_dir).filter(|pid| is_postmaster(*pid)) else {
+        return;
+    };
+    signal(pid, Signal::SIGQUIT);
+    signal(pid, Signal::SIGCONT);
+    let give_up = Instant::now() + QUIT_TIMEOUT;
+    while alive(pid) && Instant::now() < give_up {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 /// Kills all processes of the scratch directory. Postmasters first get time for an immediate shutdown, which frees their shared memory.
 pub fn end_all(scratch: &Path) {
     let give_up = Instant::now() + Duration::from_secs(10);
-    let postmasters_until = Instant::now() + Duration::from_secs(3);
+    let postmasters_until = Instant::now() + QUIT_TIMEOUT;
     let mut asked = BTreeSet::new();
     while Instant::now() < give_up {
         let (postmasters, others) = belonging_to(scratch);
@@ -71,14 +115,16 @@ pub fn end_all(scratch: &Path) {
     eprintln!("processes of {} could not be ended", scratch.display());
 }
 
+/// Returns the live processes that have the mark of `scratch`.
+pub fn marked(scratch: &Path) -> BTreeSet<Pid> {
+    let pids = live_processes().into_iter().map(|(pid, _)| pid);
+    pids.filter(|pid| is_marked(*pid, scratch)).collect()
+}
+
 /// Returns the postmasters and, separately, all other processes except the postmasters' descendants.
 fn belonging_to(scratch: &Path) -> (BTreeSet<Pid>, BTreeSet<Pid>) {
+    let marked = marked(scratch);
     let processes = live_processes();
-    let marked: BTreeSet<Pid> = processes
-        .iter()
-        .map(|(pid, _)| *pid)
-        .filter(|pid| is_marked(*pid, scratch))
-        .collect();
     let is_server = |pid: &Pid| is_postmaster(*pid);
     let mut postmasters: BTreeSet<Pid> = marked.iter().copied().filter(is_server).collect();
     // A forked backend may still look like its postmaster for an instant: the topmost is the postmaster.
@@ -93,7 +139,7 @@ fn belonging_to(scratch: &Path) -> (BTreeSet<Pid>, BTreeSet<Pid>) {
 
 fn is_marked(pid: Pid, scratch: &Path) -> bool {
     let wanted = format!("{MARK}={}", scratch.display());
-    std::fs::read(format!("/proc/{pid}/environ")).is_ok_and(|environ| {
+    inspect(pid, "environ", std::fs::read).is_ok_and(|environ| {
         environ
             .split(|byte| *byte == 0)
             .any(|entry| entry == wanted.as_bytes())
@@ -101,7 +147,7 @@ fn is_marked(pid: Pid, scratch: &Path) -> bool {
 }
 
 fn is_postmaster(pid: Pid) -> bool {
-    std::fs::read_link(format!("/proc/{pid}/exe"))
+    inspect(pid, "exe", std::fs::read_link)
         .is_ok_and(|exe| exe.file_name().is_some_and(|name| name == "postgres"))
 }
 

@@ -8,7 +8,7 @@ use primacy_postgres::{
     ReplicaRequest, Server, Settings, StartRequest, Started, StopMode, StopRequest, kill_leftovers,
 };
 use primacy_testkit::ports;
-use primacy_testkit::processes::MARK;
+use primacy_testkit::processes::{MARK, quit_server};
 use primacy_testkit::programs::{major_version, postgresql_bin_dir};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -195,7 +195,7 @@ pub(crate) fn free_port() -> u16 {
     ports::free().unwrap()
 }
 
-/// A server; killed when dropped.
+/// A server; stopped when dropped.
 pub(crate) struct Node {
     pub(crate) server: Server,
     pub(crate) data_dir: PathBuf,
@@ -203,6 +203,7 @@ pub(crate) struct Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        quit_server(&self.data_dir);
         kill_leftovers(&self.data_dir);
     }
 }
