@@ -29,15 +29,17 @@ class Failure:
         return "\n    ".join(lines[start:][:5])
 
 
+def is_set_up_failure(output: str) -> bool:
+    """Returns whether a test has failed before its scenario, and without a panic."""
+    return bool(re.search(f"^ *(Error|FAILED): {SET_UP_FAILED}", output, re.MULTILINE)) and not re.search(PANIC, output)
+
+
 def are_flaky(failures: list[Failure]) -> bool:
     """Returns whether the stage passes in spite of these failures."""
     for failure in failures:
-        if not re.search(f"^(Error|FAILED): {SET_UP_FAILED}", failure.output, re.MULTILINE):
-            print(f"FATAL {failure.name} has failed after its set-up, so no test runs again")
+        if not is_set_up_failure(failure.output):
+            print(f"FATAL {failure.name} has failed after its set-up, or shows a panic, so no test runs again")
             print("Its output ends with:", *failure.output.split("Stack backtrace:")[0].strip().splitlines()[-20:], sep="\n    ")
-            return False
-        if re.search(PANIC, failure.output):
-            print(f"FATAL {failure.name} shows a panic, so no test runs again")
             return False
     record = Path(os.environ.get(RECORD, os.devnull))
     names = record.read_text().splitlines() + [failure.name for failure in failures]

@@ -12,7 +12,10 @@ import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass
+from itertools import count, takewhile
 from pathlib import Path
+
+import gate_log
 
 NIGHTLY = ".ci/nightly"
 GROUPS = ["1", "2", "3"]
@@ -25,9 +28,42 @@ PART_TIMEOUT = "150m"
 
 
 @dataclass(frozen=True)
-class Attempt:
+class Result:
     has_passed: bool
     seconds: float
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One run of a part. Its log exists from the start, so no interruption can hide what it has found."""
+
+    log: Path
+
+    @property
+    def cause_file(self) -> Path:
+        return self.log.with_suffix(".cause")
+
+    def text(self) -> str:
+        return self.log.read_text(errors="replace")
+
+    def result(self) -> Result | None:
+        """Returns `None` after an interruption."""
+        record = self.log.with_suffix(".json")
+        return Result(**json.loads(record.read_text())) if record.exists() else None
+
+    def end(self, result: Result) -> None:
+        new = self.log.with_suffix(".new")
+        new.write_text(json.dumps(asdict(result)))
+        new.replace(self.log.with_suffix(".json"))
+
+    def has_failed(self) -> bool:
+        result = self.result()
+        return not result.has_passed if result else gate_log.shows_failure(self.text())
+
+    def cause(self) -> str:
+        """Returns why the attempt has failed, or nothing if that has yet to be found out."""
+        recorded = " ".join(self.cause_file.read_text(errors="replace").split()) if self.cause_file.exists() else ""
+        return recorded or ("only the set-up failed" if gate_log.only_set_up_failed(self.text()) else "")
 
 
 @dataclass(frozen=True)
@@ -36,24 +72,26 @@ class Part:
     name: str
     directory: Path
 
-    @property
-    def record(self) -> Path:
-        return self.directory / f"{self.name}.json"
-
-    def log(self, attempt: int) -> Path:
-        return self.directory / f"{self.name}.{attempt}.log"
+    def attempt(self, number: int) -> Attempt:
+        return Attempt(self.directory / f"{self.name}.{number}.log")
 
     def attempts(self) -> list[Attempt]:
-        records = json.loads(self.record.read_text()) if self.record.exists() else []
-        return [Attempt(fields["has_passed"], fields["seconds"]) for fields in records]
+        return list(takewhile(lambda attempt: attempt.log.exists(), map(self.attempt, count(1))))
+
+    def results(self) -> list[Result]:
+        return [result for attempt in self.attempts() if (result := attempt.result())]
+
+    def failures(self) -> list[Attempt]:
+        """Includes those of earlier sources, because a change need not have fixed them."""
+        attempts = map(Attempt, sorted(self.directory.parent.glob(f"*/{self.name}.*.log")))
+        return [attempt for attempt in attempts if attempt.has_failed()]
+
+    def has_good_attempt(self) -> bool:
+        return any(result.has_passed for result in self.results())
 
     def has_passed(self) -> bool:
-        return any(attempt.has_passed for attempt in self.attempts())
-
-    def add(self, attempt: Attempt) -> None:
-        new = self.record.with_suffix(".new")
-        new.write_text(json.dumps([asdict(each) for each in [*self.attempts(), attempt]]))
-        new.replace(self.record)
+        """A fault that depends on timing rarely shows twice, so a good attempt does not clear an earlier failure."""
+        return self.has_good_attempt() and all(failure.cause() for failure in self.failures())
 
 
 def sources_hash() -> str:
@@ -65,29 +103,17 @@ def sources_hash() -> str:
     return digest.hexdigest()[:16]
 
 
-def remaining_tests(log: str) -> list[str]:
-    """Returns the failed and the omitted tests, but only if every other test has run and passed."""
-    summary = re.search(r"^ +Summary \[.*\] (\d+) tests? run: (\d+) passed", log, re.MULTILINE)
-    if not summary:
-        return []
-    report = log[summary.end() :]
-    failed = re.findall(r"^ +(?:FAIL|TIMEOUT|SIG[A-Z]+) \[.*\] .* ([\w:]+)$", report, re.MULTILINE)
-    omissions = report.partition("\nNOT RUN ")[2] if "an omitted test is an error" in report else ""
-    omitted = re.findall(r"^    ([\w:]+)$", omissions, re.MULTILINE)
-    return failed + omitted if len(failed) == int(summary[1]) - int(summary[2]) else []
-
-
-def run(part: Part) -> Attempt:
+def run(part: Part, sources: str) -> None:
     earlier, start = part.attempts(), time.monotonic()
-    log = part.log(len(earlier) + 1)
+    attempt = part.attempt(len(earlier) + 1)
     environment = {name: value for name, value in os.environ.items() if not OVERRIDES.fullmatch(name)}
-    last_log = part.log(len(earlier))
-    repeated = remaining_tests(last_log.read_text(errors="replace")) if last_log.exists() else []
+    ended = [each for each in earlier if each.result()]
+    repeated = gate_log.remaining_tests(ended[-1].text()) if ended else []
     if repeated:
         environment["ONLY"] = f"^({'|'.join(repeated)})$"
-    print(f"{time.strftime('%H:%M')} {part.name}: {log}", *repeated, sep="\n    repeating only ", flush=True)
+    print(f"{time.strftime('%H:%M')} {part.name}: {attempt.log}", *repeated, sep="\n    repeating only ", flush=True)
     command = ["timeout", "--verbose", "--kill-after=1m", PART_TIMEOUT, NIGHTLY, part.name]
-    with log.open("w") as output:
+    with attempt.log.open("x") as output:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
     try:
         has_passed = process.wait() == 0
@@ -95,27 +121,27 @@ def run(part: Part) -> Attempt:
         # `timeout` passes the signal on to the processes of the part.
         process.terminate()
         process.wait()
-    return Attempt(has_passed, time.monotonic() - start)
+    if sources_hash() != sources:
+        sys.exit(f"The shipped sources have changed during {part.name}, so it does not count. Run the gate in a clone of its own.")
+    attempt.end(Result(has_passed, time.monotonic() - start))
 
 
 def run_remaining(parts: list[Part], sources: str) -> None:
-    # After an interruption, the parts that have never run come before the failed ones.
-    for part in sorted(parts, key=lambda part: len(part.attempts())):
-        if not part.has_passed():
-            attempt = run(part)
-            if sources_hash() != sources:
-                sys.exit(f"The shipped sources have changed during {part.name}, so it does not count. Run the gate in a clone of its own.")
-            part.add(attempt)
+    # After an interruption, the parts that have never ended come before the failed ones.
+    for part in sorted(parts, key=lambda part: len(part.results())):
+        if not part.has_good_attempt():
+            run(part, sources)
 
 
 def print_table(parts: list[Part], sources: str) -> None:
     print(f"\nGroup  {'Part':20} Result   Attempts  Minutes")
     for part in parts:
-        attempts = part.attempts()
-        result = "passed" if part.has_passed() else "FAILED" if attempts else "not run"
-        minutes = sum(attempt.seconds for attempt in attempts) / 60
-        log = f"  {part.log(len(attempts))}" if result == "FAILED" else ""
-        print(f"{part.group:6} {part.name:20} {result:8} {len(attempts):8} {minutes:8.0f}{log}")
+        results, failures = part.results(), part.failures()
+        has_failed = results or not all(failure.cause() for failure in failures)
+        verdict = "passed" if part.has_passed() else "FAILED" if has_failed else "not run"
+        print(f"{part.group:6} {part.name:20} {verdict:8} {len(results):8} {sum(result.seconds for result in results) / 60:8.0f}")
+        for failure in failures:
+            print(f"{'':9}{failure.log}: {failure.cause() or f'find the cause, and write it into {failure.cause_file}'}")
     print(f"{sum(part.has_passed() for part in parts)} of {len(parts)} parts have passed with the shipped sources {sources}.")
 
 

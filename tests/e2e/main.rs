@@ -46,6 +46,7 @@ mod former_primary;
 mod freeze_agent;
 mod freeze_node;
 mod full_disk;
+mod gate;
 mod hang;
 mod hooks;
 mod journal;
