@@ -25,6 +25,10 @@ pub(super) async fn stopped_down_to_one_voter(commit: &str) -> Result<()> {
     follow(commit, "tests/manual/release-voters.md").await
 }
 
+pub(super) async fn with_a_recorded_number_of_voters(commit: &str) -> Result<()> {
+    follow(commit, "tests/manual/release-wanted-voters.md").await
+}
+
 async fn follow(commit: &str, page: &str) -> Result<()> {
     let mut command = manual::runner(programs::installed_by("release.sh", commit)?);
     command.env("PRIMACY_TEST_NEW_EXECUTABLE", crate::EXECUTABLE);

@@ -58,3 +58,10 @@ release!(from_ef957f4f:
     linked_sites_as_root = installed::with_linked_sites,
     only_voter_as_root = installed::stopped_down_to_one_voter
 );
+release!(from_e1414b34:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish,
+    wanted_voters_as_root = installed::with_a_recorded_number_of_voters
+);
