@@ -45,7 +45,7 @@ pub(crate) struct Summary {
     late_acknowledgements: usize,
     new_copies: usize,
     routed: Audit,
-    explanations: Explanations,
+    pub(crate) explanations: Explanations,
     verdicts: Verdicts,
 }
 

@@ -14,10 +14,17 @@ use crate::{clock, log};
 const MARGIN_SECONDS: f64 = 2.0;
 /// Maximum time from a change of leader until a journal has it: the longest fault, and the start of an agent.
 const LATE_SECONDS: u64 = 70;
+/// Minimum number of outages for a verdict on the share of estimates. A complete round has more.
+const MIN_OUTAGES: usize = 8;
+/// Maximum share of the outages that `why` may call uncertain. SHARE
+const MAX_UNCERTAIN_PERCENT: usize = 80;
+/// Maximum share of the outages whose estimate may miss the margin. SHARE
+const MAX_ROUGH_PERCENT: usize = 30;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explanations {
     agree: usize,
+    lower_limits: usize,
     close_estimates: usize,
     rough_estimates: usize,
 }
@@ -101,25 +108,53 @@ impl Explanations {
             if answer.is_empty() && pair[0].port == pair[1].port {
                 continue;
             }
-            let agrees =
-                why::seconds(&output)?.is_some_and(|it| (it - outage).abs() <= MARGIN_SECONDS);
-            let is_uncertain = answer.contains("An estimate") || answer.starts_with("at least");
-            match (is_uncertain, agrees) {
-                (false, true) => found.agree += 1,
-                (true, true) => found.close_estimates += 1,
-                (true, false) => found.rough_estimates += 1,
-                (false, false) => {
-                    untruths += 1;
-                    log(&format!("that is wrong:\n{output}"));
-                }
+            if !found.count(answer, outage)? {
+                untruths += 1;
+                log(&format!("that is wrong:\n{output}"));
             }
         }
         ensure!(untruths == 0, "`why` was wrong about {untruths} outages");
         Ok(found)
     }
 
+    /// Counts the answer to "How long" for an outage of this many seconds. Returns false if the answer is untrue.
+    fn count(&mut self, answer: &str, outage: f64) -> Result<bool> {
+        let lower_limit = answer.strip_prefix("at least ");
+        let excess = why::leading_seconds(lower_limit.unwrap_or(answer))?.map(|it| it - outage);
+        let fits = excess.is_some_and(|it| {
+            it <= MARGIN_SECONDS && (lower_limit.is_some() || it >= -MARGIN_SECONDS)
+        });
+        *match (fits, answer.contains("An estimate")) {
+            (true, _) if lower_limit.is_some() => &mut self.lower_limits,
+            (true, false) => &mut self.agree,
+            (true, true) => &mut self.close_estimates,
+            (false, true) => &mut self.rough_estimates,
+            (false, false) => return Ok(false),
+        } += 1;
+        Ok(true)
+    }
+
+    /// Fails if `why` hedges far more often than usual, or if its estimates are often wrong. Otherwise, the words "An estimate" would
+    /// excuse any figure.
+    pub(crate) fn verify_shares(&self) -> Result<()> {
+        let uncertain = self.lower_limits + self.close_estimates + self.rough_estimates;
+        let all = self.agree + uncertain;
+        let is_within =
+            |part: usize, percent: usize| all < MIN_OUTAGES || 100 * part <= percent * all;
+        ensure!(
+            is_within(uncertain, MAX_UNCERTAIN_PERCENT),
+            "`why` was uncertain about more than {MAX_UNCERTAIN_PERCENT} % of the outages: {self}"
+        );
+        ensure!(
+            is_within(self.rough_estimates, MAX_ROUGH_PERCENT),
+            "`why` gave a wrong estimate for more than {MAX_ROUGH_PERCENT} % of the outages: {self}"
+        );
+        Ok(())
+    }
+
     pub(crate) fn add(&mut self, other: Self) {
         self.agree += other.agree;
+        self.lower_limits += other.lower_limits;
         self.close_estimates += other.close_estimates;
         self.rough_estimates += other.rough_estimates;
     }
@@ -129,8 +164,55 @@ impl fmt::Display for Explanations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} agree with the clients, {} estimates agree too, {} estimates differ",
-            self.agree, self.close_estimates, self.rough_estimates
+            "{} agree with the clients, {} lower limits hold, {} estimates agree too, {} estimates differ",
+            self.agree, self.lower_limits, self.close_estimates, self.rough_estimates
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FACT: &str = "5.0 s without writes";
+    const ESTIMATE: &str =
+        "5.0 s without writes. An estimate: no commit confirms when writes stopped";
+    const LOWER_LIMIT: &str = "at least 5.0 s without writes";
+
+    #[test]
+    fn facts_and_lower_limits_must_be_true() {
+        for (answer, outage, is_true) in [
+            (FACT, 6.0, true),
+            (FACT, 33.0, false),
+            (FACT, 1.0, false),
+            (LOWER_LIMIT, 33.0, true),
+            (LOWER_LIMIT, 1.0, false),
+            ("", 1.0, false),
+        ] {
+            let counted = Explanations::default().count(answer, outage).unwrap();
+            assert_eq!(counted, is_true, "{answer} for {outage} s");
+        }
+    }
+
+    #[test]
+    fn hedges_excuse_only_some_figures() {
+        for (facts, hedged, outage, passes) in [
+            (6, ESTIMATE, 5.0, true),
+            (0, ESTIMATE, 5.0, false),
+            (0, LOWER_LIMIT, 5.0, false),
+            (6, ESTIMATE, 33.0, false),
+            (11, ESTIMATE, 33.0, true),
+        ] {
+            let mut found = Explanations::default();
+            for number in 0..12 {
+                let (answer, outage) = if number < facts {
+                    (FACT, 5.0)
+                } else {
+                    (hedged, outage)
+                };
+                assert!(found.count(answer, outage).unwrap());
+            }
+            assert_eq!(found.verify_shares().is_ok(), passes, "{found}");
+        }
     }
 }

@@ -109,6 +109,7 @@ async fn main() -> Result<()> {
         total.add(&summary);
         rounds += 1;
         if start.elapsed().as_secs() / 60 >= options.minutes {
+            total.explanations.verify_shares()?;
             log(&format!(
                 "{rounds} rounds from seed {first} passed: {total}"
             ));

@@ -16,7 +16,12 @@ pub fn answer<'a>(output: &'a str, question: &str) -> Result<&'a str> {
 
 /// Returns the seconds of the reported outage, unless they are only a lower limit.
 pub fn seconds(output: &str) -> Result<Option<f64>> {
-    let words: Vec<&str> = answer(output, "How long")?.split(' ').collect();
+    leading_seconds(answer(output, "How long")?)
+}
+
+/// Returns the seconds of the duration with which the text begins.
+pub fn leading_seconds(text: &str) -> Result<Option<f64>> {
+    let words: Vec<&str> = text.split(' ').collect();
     Ok(match words[..] {
         [minutes, "min", seconds, ..] => {
             Some(60.0 * minutes.parse::<f64>()? + seconds.parse::<f64>()?)
