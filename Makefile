@@ -38,6 +38,7 @@ setup:
 # There are no examples, but the option makes cargo select the same features as for the tests, which then reuse this build.
 build:
 	@scripts/setup.sh
+	@[ -e "$(EXECUTABLES)/primacy" ] || echo 'The first build takes 3 to 7 minutes on two cores. Later commands reuse it.'
 	$(CARGO) build --locked --workspace --bin primacy --examples
 
 deb:
@@ -133,7 +134,7 @@ sim-mutants:
 
 sim-seeds:
 	@scripts/setup.sh tests
-	$(NEXTEST) --run-ignored only -E 'binary(=simulation)'
+	$(CARGO) nextest run --cargo-profile sim --locked -p primacy-sim --test simulation --run-ignored only
 
 # See testing/seal-model/src/lib.rs. One search needs up to 4 GB of memory.
 seal-model:

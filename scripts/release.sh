@@ -32,8 +32,8 @@ if [[ ! -x $executable ]]; then
     [[ $(id -u) != 0 ]] || chown --recursive --reference . "$root/target"
     # The releases share a target directory. With the commit's times, cargo would take the previous release's crates for current.
     git archive "$commit" | tar --extract --touch --directory "$root/source"
-    # The options are those of `make build`, so that cargo selects the same features.
-    CARGO_INCREMENTAL=0 scripts/cargo.sh build --locked --manifest-path "$root/source/Cargo.toml" --target-dir "$root/target" \
+    # The options are those of `make build`, so that cargo selects the same features. The variables are those of this tree's profile.
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off scripts/cargo.sh build --locked --manifest-path "$root/source/Cargo.toml" --target-dir "$root/target" \
         --workspace --bin primacy --examples >&2
     # Rename last, so that a failure leaves no partial executable.
     install -D "$root/target/debug/primacy" "$executable.new"

@@ -57,5 +57,5 @@ jobs:
           rustup component add rustfmt clippy
       - run: ${{ matrix.command }}
         env:
-          # No job builds twice, and this halves the use of its disk.
+          # The profile `sim` is incremental, but no job builds twice.
           CARGO_INCREMENTAL: 0
