@@ -51,6 +51,7 @@ dist:
 	@set -e; for architecture in $(ARCH); do scripts/dist.sh $$architecture; done
 
 image:
+	@scripts/setup.sh --only containers
 	@scripts/image.sh podman build
 
 # See docs/develop/releasing.md.
@@ -68,6 +69,7 @@ release-files: dist book
 	cd target/release-files && sha256sum primacy* > SHA256SUMS
 
 gate:
+	@scripts/setup.sh --only git python3
 	@exec scripts/gate.py $(GROUP:%=--group %) $(ARGS)
 
 demo: build
@@ -102,7 +104,7 @@ test-ansible:
 	    $$as_root env DEBIAN=$(DEBIAN) scripts/test-ansible.sh "$$package"
 
 test-dist:
-	@scripts/setup.sh deb rpm debootstrap
+	@scripts/setup.sh deb rpm debootstrap test-dist
 	@set -e; files=$$(scripts/dist.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-dist.sh "$$files"
 
 test-container:
@@ -180,6 +182,7 @@ docs:
 
 .PHONY: book
 book:
+	@scripts/setup.sh --only python3
 	@scripts/book.py
 
 fmt:
@@ -202,7 +205,7 @@ LINTED := $(filter-out $(addprefix scripts/,$(UNLINTED)),$(wildcard scripts/*))
 # mypy would need the drivers that this script imports.
 DRIVERS := tests/e2e/router/drivers.py
 lint-scripts:
-	@scripts/setup.sh linters
+	@scripts/setup.sh linters git
 	shellcheck --external-sources $(filter %.sh,$(LINTED)) .ci/* tests/manual/functions.sh packaging/debian/pg_*
 	cd packaging/ansible && LC_ALL=C.UTF-8 ansible-lint --offline --strict --profile production playbook.yml inventory.yml < /dev/null
 	$$(scripts/venv.sh linters)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED)) $(DRIVERS)

@@ -1,8 +1,9 @@
 #!/bin/bash
 # Installs the missing prerequisites of the build and the demo, and those of each GROUP below.
 #
-#     scripts/setup.sh [GROUP...]
+#     scripts/setup.sh [--only] [GROUP...]
 #
+# With --only, it omits the prerequisites of the build, and so needs no Rust.
 # Uses sudo unless it runs as root. It does not install Rust, but reports a missing or outdated toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,6 +11,7 @@ cd "$(dirname "$0")/.."
 # Each entry is a check, followed by the Debian package that satisfies it.
 needed=(
     "command gcc build-essential"
+    "file /usr/include/stdio.h libc6-dev"
     "command make make"
     "file /etc/ssl/certs/ca-certificates.crt ca-certificates"
     "file /usr/lib/postgresql/*/bin/postgres postgresql"
@@ -17,9 +19,12 @@ needed=(
 groups=" $* "
 for group; do
     case $group in
+        --only) needed=() ;;
+        git | python3) needed+=("command $group $group") ;;
         tests)
             needed+=("command etcd etcd-server" "command haproxy haproxy" "command curl curl" "command openssl openssl")
             needed+=("command ss iproute2" "command script bsdutils" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv")
+            needed+=("command git git" "command pgrep procps")
             ;;
         root) needed+=("command nft nftables" "command mkfs.ext4 e2fsprogs" "command fsfreeze util-linux") ;;
         zookeeper) needed+=("command java default-jre-headless" "file /usr/share/java/zookeeper.jar libzookeeper-java") ;;
@@ -36,7 +41,8 @@ for group; do
         linters) needed+=("command ansible-lint ansible-lint" "command shellcheck shellcheck" "file /usr/lib/python3*/ensurepip/__main__.py python3-venv") ;;
         deb) needed+=("command dpkg-shlibdeps dpkg-dev" "command python3 python3") ;;
         arm64) needed+=("command aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu" "file /usr/aarch64-linux-gnu/include/stdio.h libc6-dev-arm64-cross" "command qemu-aarch64 qemu-user") ;;
-        rpm) needed+=("command rpmbuild rpm" "command strace strace") ;;
+        rpm) needed+=("command rpmbuild rpm") ;;
+        test-dist) needed+=("command curl curl" "command ip iproute2" "command pgrep procps" "command strace strace") ;;
         containers) needed+=("command podman podman" "command runc runc") ;;
         *) echo "scripts/setup.sh has no group $group" >&2; exit 1 ;;
     esac
@@ -96,6 +102,7 @@ if ((${#missing[@]})); then
     fi
 fi
 
+[[ $groups != *" --only "* ]] || exit 0
 wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 if ! found=$(scripts/cargo.sh --version 2>/dev/null | awk '{print $2}') || [[ -z $found ]]; then
     echo "Rust is missing: install version $wanted or newer (https://www.rust-lang.org/tools/install), then try again." >&2
