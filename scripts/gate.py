@@ -22,7 +22,7 @@ GROUPS = ["1", "2", "3"]
 SHIPPED = ["Cargo.toml", "Cargo.lock", ".cargo", "src", "crates", "packaging", ":!*/tests/*", ":!*/tests.rs", ":!*_tests.rs"]
 SHIPPED += [f"scripts/{name}" for name in ("deb.sh", "dist.sh", "licenses.py", "stage.sh", "units.sh")]
 # With one of these variables, a part would test less, or another program.
-OVERRIDES = re.compile("MAKEFLAGS|ONLY|EXCEPT|PART|PG|STORE|ARGS|FEATURES|EXECUTABLE|PACKAGE|DEBIAN|RERUN|PRIMACY_.*")
+OVERRIDES = re.compile("MAKEFLAGS|ONLY|EXCEPT|PART|PG|STORE|ARGS|FEATURES|EXECUTABLE|PACKAGE|DEBIAN|RERUN|PRIMACY_.*|NEXTEST_.*")
 # Maximum time for one part, so that a hanging one does not keep the others from running. A whole group should take no longer.
 PART_TIMEOUT = "150m"
 
@@ -81,17 +81,21 @@ class Part:
     def results(self) -> list[Result]:
         return [result for attempt in self.attempts() if (result := attempt.result())]
 
-    def failures(self) -> list[Attempt]:
-        """Includes those of earlier sources, because a change need not have fixed them."""
-        attempts = map(Attempt, sorted(self.directory.parent.glob(f"*/{self.name}.*.log")))
-        return [attempt for attempt in attempts if attempt.has_failed()]
-
     def has_good_attempt(self) -> bool:
         return any(result.has_passed for result in self.results())
 
+    def has_open_failure(self) -> bool:
+        return not all(failure.cause() for failure in failures(self.directory.parent, self.name))
+
     def has_passed(self) -> bool:
         """A fault that depends on timing rarely shows twice, so a good attempt does not clear an earlier failure."""
-        return self.has_good_attempt() and all(failure.cause() for failure in self.failures())
+        return self.has_good_attempt() and not self.has_open_failure()
+
+
+def failures(results: Path, part: str = "*") -> list[Attempt]:
+    """Includes the attempts with earlier sources, because a change need not have fixed them, and those of parts that no longer exist."""
+    attempts = map(Attempt, sorted(results.glob(f"*/{part}.*.log")))
+    return [attempt for attempt in attempts if attempt.has_failed()]
 
 
 def sources_hash() -> str:
@@ -107,6 +111,8 @@ def run(part: Part, sources: str) -> None:
     earlier, start = part.attempts(), time.monotonic()
     attempt = part.attempt(len(earlier) + 1)
     environment = {name: value for name, value in os.environ.items() if not OVERRIDES.fullmatch(name)}
+    # Colors would hide nextest's lines from gate_log.
+    environment["CARGO_TERM_COLOR"] = "never"
     ended = [each for each in earlier if each.result()]
     repeated = gate_log.remaining_tests(ended[-1].text()) if ended else []
     if repeated:
@@ -133,16 +139,15 @@ def run_remaining(parts: list[Part], sources: str) -> None:
             run(part, sources)
 
 
-def print_table(parts: list[Part], sources: str) -> None:
+def print_table(parts: list[Part], sources: str, failed: list[Attempt]) -> None:
     print(f"\nGroup  {'Part':20} Result   Attempts  Minutes")
     for part in parts:
-        results, failures = part.results(), part.failures()
-        has_failed = results or not all(failure.cause() for failure in failures)
-        verdict = "passed" if part.has_passed() else "FAILED" if has_failed else "not run"
+        results = part.results()
+        verdict = "passed" if part.has_passed() else "FAILED" if results or part.has_open_failure() else "not run"
         print(f"{part.group:6} {part.name:20} {verdict:8} {len(results):8} {sum(result.seconds for result in results) / 60:8.0f}")
-        for failure in failures:
-            print(f"{'':9}{failure.log}: {failure.cause() or f'find the cause, and write it into {failure.cause_file}'}")
     print(f"{sum(part.has_passed() for part in parts)} of {len(parts)} parts have passed with the shipped sources {sources}.")
+    for failure in failed:
+        print(f"Failed attempt {failure.log}: {failure.cause() or f'find the cause, and write it into {failure.cause_file}'}")
 
 
 def main() -> None:
@@ -173,8 +178,9 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit("Interrupted. The same command continues with this part.")
     finally:
-        print_table(parts, sources)
-    sys.exit(0 if all(part.has_passed() for part in chosen) else 1)
+        failed = failures(results)
+        print_table(parts, sources, failed)
+    sys.exit(0 if all(part.has_passed() for part in chosen) and all(failure.cause() for failure in failed) else 1)
 
 
 if __name__ == "__main__":

@@ -68,8 +68,11 @@ if [[ $1 == --list ]]; then [[ $2 != 1 ]] || echo part; exit; fi
             ensure!(!gate.run(&attempt)?.0, "{attempt}");
             ensure!(!gate.run("true")?.0, "a repetition has cleared {attempt}");
             fs::write(gate.0.path().join("Cargo.toml"), "")?;
+            ensure!(!gate.run("true")?.0, "other sources have cleared {attempt}");
+            let renamed = NIGHTLY.replace("echo part", "echo other");
+            fs::write(gate.0.path().join(".ci/nightly"), renamed)?;
             let (has_passed, table) = gate.run("true")?;
-            ensure!(!has_passed, "other sources have cleared {attempt}");
+            ensure!(!has_passed, "another name has cleared {attempt}");
 
             let file = table.split_whitespace().find(|it| it.ends_with(".cause"));
             fs::write(file.unwrap_or_default(), "The test was wrong.\n")?;
