@@ -73,7 +73,8 @@ def upgrade_target(major: int) -> str:
 def needs(major: int) -> list[Need]:
     newer = min((other for other in installed_majors() if other > major), default=min(max(major + 1, 17), 19))
     confined = only_if(False, "it may not create namespaces here; a container needs --privileged")
-    root = only_if(os.geteuid() == 0, "run make with sudo", f"if unshare --mount --net true; then scripts/setup.sh root; else {confined}; fi")
+    namespaces = f"if unshare --mount --net true; then scripts/setup.sh root; else {confined}; fi"
+    root = only_if(os.geteuid() == 0, "run make with sudo", namespaces)
     upgrade = only_if(newer > major, f"none is known after {major}", upgrade_target(newer))
     drivers = "scripts/setup.sh pgbouncer drivers frameworks && scripts/venv.sh sqlalchemy && scripts/program.sh node-postgres"
     drivers += " && scripts/program.sh pgjdbc"
