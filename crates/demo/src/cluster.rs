@@ -99,10 +99,11 @@ impl Cluster {
             .to_owned()
     }
 
-    /// Returns two commands for another terminal.
+    /// Returns two commands for another terminal. After `sudo`, the user of that terminal cannot read the demo's files.
     pub(crate) fn commands_to_try(&self) -> String {
+        let sudo = std::env::var_os("SUDO_USER").map_or("", |_| "sudo ");
         format!(
-            "Try: PGPASSFILE={} psql -h {} -p {} -U postgres\nTry: {} -c {} check",
+            "Try: {sudo}PGPASSFILE={} psql -h {} -p {} -U postgres\nTry: {sudo}{} -c {} check",
             self.setup.router_file("pgpass").display(),
             self.router().ip(),
             self.router().port(),
