@@ -30,7 +30,7 @@ pub(crate) struct Explanations {
 }
 
 /// Returns the output of `why` for the time between two commits. If no member could record their change of leader, `why` has it
-/// later, as an estimate.
+/// later, with a hedge.
 pub(crate) async fn explain(
     cluster: &TestCluster,
     last: &Acknowledged,
@@ -55,7 +55,8 @@ pub(crate) async fn explain(
         let later = ask(late).await?;
         let has =
             |question, text: &str| why::answer(&later, question).is_ok_and(|it| it.contains(text));
-        if has("When", &format!("from {from} to {to}")) && has("How long", "An estimate") {
+        let is_hedged = has("How long", "An estimate") || has("How long", "at least");
+        if has("When", &format!("from {from} to {to}")) && is_hedged {
             return Ok(later);
         }
     }
