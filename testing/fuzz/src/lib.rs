@@ -71,8 +71,12 @@ const SPECIAL_TOKENS: [&[u8]; 36] = [
 /// # Panics
 /// If `target` panics or takes too long. The output includes the input and the seed.
 pub fn bytes(samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
-    let executions = number(EXECUTIONS).unwrap_or(DEFAULT_EXECUTIONS);
     let seed = number(SEED).unwrap_or_else(|| rand::rng().next_u64());
+    bytes_with_seed(seed, samples, target);
+}
+
+fn bytes_with_seed(seed: u64, samples: &[&[u8]], target: impl Fn(&[u8]) -> bool) {
+    let executions = number(EXECUTIONS).unwrap_or(DEFAULT_EXECUTIONS);
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut pool: Vec<Vec<u8>> = samples.iter().map(|sample| sample.to_vec()).collect();
     let accepted = Cell::new(0_u64);
@@ -193,11 +197,11 @@ fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut ChaCha8Rng) {
 mod tests {
     use super::*;
 
-    /// No sample triggers the fault, but a small mutation does.
+    /// No sample triggers the fault, but a small mutation does. The seed is fixed, because a few seeds miss it.
     #[test]
     #[should_panic(expected = "found")]
     fn a_hidden_fault_is_found() {
-        bytes(&[b"{\"lag\": 10}", b"{\"lag\": -5}"], |input| {
+        bytes_with_seed(1, &[b"{\"lag\": 10}", b"{\"lag\": -5}"], |input| {
             assert!(!input.windows(3).any(|part| part == b"-10"), "found");
             input.starts_with(b"{")
         });
