@@ -1,6 +1,6 @@
 //! A running cluster moves to another store, agent by agent.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -112,7 +112,7 @@ async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
     if store.kind() == StoreKind::Embedded {
         for (agent, file) in cluster.agents.iter().zip(&files) {
             let dir = file.parent().context("it is in a directory")?;
-            let command = CommandLine::new(Path::new(crate::EXECUTABLE), &["witness"]);
+            let command = CommandLine::new(&cluster.executable, &["witness"]);
             let mut witness = Agent::new(&agent.name, dir, file, (0, 0), None, &command);
             witness.start(cluster.scratch())?;
             witnesses.push(witness);
@@ -201,7 +201,7 @@ async fn move_to(cluster: &mut TestCluster, store: &Store) -> Result<usize> {
 
 /// Returns a command that can use the old and the new store.
 fn control(cluster: &TestCluster, store: &Store, arguments: &[&str]) -> Command {
-    let mut command = cluster.scratch().command(crate::EXECUTABLE);
+    let mut command = cluster.scratch().command(&cluster.executable);
     command
         .envs(cluster.store.environment())
         .envs(store.environment())

@@ -1,6 +1,7 @@
 //! The unprivileged account that servers and agents run as.
 
 use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -110,11 +111,21 @@ impl Account {
 
     /// Creates a directory (and its parents) that belongs to this account, mode 0700.
     pub fn create_dir(&self, path: &Path) -> Result<()> {
-        use std::os::unix::fs::PermissionsExt;
         std::fs::create_dir_all(path)
             .with_context(|| format!("cannot create {}", path.display()))?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))?;
         self.own(path)
+    }
+
+    /// Puts a program where this account can run it. The original may lie below `/root`, or have been built with a umask of 077.
+    pub fn install(&self, program: &Path, target: &Path) -> Result<()> {
+        let is_public = std::fs::metadata(program)?.permissions().mode() & 0o005 == 0o005;
+        if is_public && std::fs::hard_link(program, target).is_ok() {
+            return Ok(());
+        }
+        std::fs::copy(program, target)
+            .with_context(|| format!("cannot copy {}", program.display()))?;
+        self.own(target)
     }
 
     pub fn write(&self, path: &Path, text: &str) -> Result<()> {

@@ -542,10 +542,7 @@ fn install(scratch: &Scratch, executable: &Path) -> Result<PathBuf> {
     let bin = scratch.path().join("bin");
     scratch.account().create_dir(&bin)?;
     let installed = bin.join("primacy");
-    if std::fs::hard_link(executable, &installed).is_err() {
-        std::fs::copy(executable, &installed)
-            .with_context(|| format!("cannot copy {}", executable.display()))?;
-    }
+    scratch.account().install(executable, &installed)?;
     for name in ["patroni", "patronictl", "patroni_raft_controller"] {
         std::os::unix::fs::symlink(&installed, bin.join(name))?;
     }

@@ -126,9 +126,9 @@ impl Drop for Console {
 /// Puts the executable where the unprivileged account can run it.
 pub(crate) fn install(scratch: &Scratch) -> Result<PathBuf> {
     let executable = scratch.path().join("primacy");
-    if std::fs::hard_link(crate::EXECUTABLE, &executable).is_err() {
-        std::fs::copy(crate::EXECUTABLE, &executable)?;
-    }
+    scratch
+        .account()
+        .install(crate::EXECUTABLE.as_ref(), &executable)?;
     Ok(executable)
 }
 
