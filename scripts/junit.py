@@ -30,7 +30,13 @@ def run(profile: str, options: list[str]) -> tuple[int, list[Case]]:
     with tempfile.TemporaryDirectory() as directory:
         config, report = Path(directory, "nextest.toml"), Path(directory, "junit.xml")
         config.write_text(f"[profile.{profile}.junit]\npath = '''{report}'''\n")
-        status = subprocess.call(["cargo-nextest", "nextest", "run", f"--tool-config-file=report:{config}", *options])
+        nextest = subprocess.Popen(["cargo-nextest", "nextest", "run", f"--tool-config-file=report:{config}", *options])
+        try:
+            status = nextest.wait()
+        except KeyboardInterrupt:
+            # Ctrl-C has reached nextest too, and its tests need time to stop their servers.
+            nextest.wait()
+            raise
         return status, [read(element) for element in ElementTree.parse(report).iter("testcase")] if report.exists() else []
 
 
