@@ -7,6 +7,8 @@
 # Uses sudo unless it runs as root. It does not install Rust, but reports a missing or outdated toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+# Other users must be able to read what this creates in /etc.
+umask 022
 
 # Each entry is a check, followed by the Debian package that satisfies it.
 needed=(
