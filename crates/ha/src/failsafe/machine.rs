@@ -11,8 +11,10 @@ use super::state::{
     FailsafeAnswer, FailsafeLeader, FailsafePromise, FailsafeReply, FailsafeVerdict,
 };
 use crate::decision::{LogLevel, Step, StoreStep};
+use crate::lease::lost_lease;
 use crate::lease::state::Lease;
 use crate::machine::{Action, Machine, Pass};
+use crate::reasons::Reasons;
 use crate::time::Moment;
 use crate::{failsafe, slots};
 
@@ -281,13 +283,18 @@ impl Machine {
         }
     }
 
-    /// Records a refusal, and decides at once, without waiting for the store.
+    /// Records a refusal, and demotes the primary without waiting for the store if its time is up.
+    ///
+    /// The cluster view may predate this member's last write, so it must not decide anything else, such as the synchronous standbys.
     fn refused(&mut self, reason: String, now: Moment, wall: Timestamp, actions: &mut Vec<Action>) {
         let text = format!("failsafe mode cannot keep the leadership: {reason}");
         actions.push(Action::Log(LogLevel::Warning, text.clone()));
         self.record(JournalKind::Event, text, now, wall, actions);
         self.memory.failsafe.verdict = Some(FailsafeVerdict::Refused(reason));
-        if matches!(self.pass, Pass::Acting(_)) {
+        let situation = self.situation(None, now, wall);
+        let needs_store = (self.view.as_ref())
+            .is_some_and(|view| lost_lease(&situation, view, &mut Reasons::default()).is_none());
+        if needs_store || matches!(self.pass, Pass::Acting(_)) {
             self.passes.rerun_requested = true;
         } else {
             self.decide(now, wall, actions);
