@@ -127,9 +127,11 @@ pub(super) fn manual_failover(
         return Ok(Some(true));
     }
     let sync_active = s.sync_is_active(cluster);
+    // The former leader leaves the lock to any member that has its WAL, and to no other.
+    let is_behind = handover::lacks_handed_over_wal(s, request);
     let candidates: BTreeMap<MemberName, String> = s
         .others(cluster)
-        .filter(|member| request.leader.as_ref() != Some(&member.name))
+        .filter(|member| is_behind || request.leader.as_ref() != Some(&member.name))
         .filter(|member| !sync_active || cluster.sync.has_standby(&member.name))
         .filter(|member| !member.data.tags.nofailover())
         .filter_map(|member| Some((member.name.clone(), member.data.api_url.clone()?)))

@@ -159,8 +159,14 @@ pub fn guards_switchovers(member: &Member) -> bool {
     numbers.ge([0, 6])
 }
 
-/// Returns whether this member lacks WAL of the former leader, and leaves the free lock to it. A former leader that has no member key, or
-/// has not returned within `ttl`, counts as lost.
+/// Returns whether this member's WAL ends before the position that the former leader has handed over.
+pub(crate) fn lacks_handed_over_wal(s: &Situation<'_>, request: &FailoverRequest) -> bool {
+    let positions = s.wal().zip(request.handed_over_at);
+    positions.is_some_and(|(wal, end)| wal.position() < end)
+}
+
+/// Returns whether this member lacks WAL of the former leader, and leaves the free lock to it without asking. If the former leader has no
+/// member key, or `ttl` has passed, it counts only as long as it responds.
 pub(crate) fn awaits_former_leader(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -174,7 +180,7 @@ pub(crate) fn awaits_former_leader(
     let since = s.memory.race.unlocked_since;
     let may_return =
         cluster.member(leader).is_some() && since.is_none_or(|it| s.now.since(it) < s.global.ttl);
-    let waits = leader != s.me() && wal.position() < end && may_return;
+    let waits = leader != s.me() && lacks_handed_over_wal(s, request) && may_return;
     if waits {
         why.record(
             Rule::SwitchoverPosition,

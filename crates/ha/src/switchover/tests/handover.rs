@@ -149,6 +149,16 @@ fn a_substitute_without_the_checkpoint_waits_until_the_former_leader_is_lost() {
     assert!(acquires(&substitute(END).with(|w| {
         w.memory.race.unlocked_since = Some(NOW - w.global.ttl)
     })));
+    for (end, wins) in [(END, false), (Lsn(HERE), true)] {
+        let world = substitute(end)
+            .peers(&[("pg1", Some(END.0))])
+            .with(|w| w.memory.race.unlocked_since = Some(NOW - w.global.ttl));
+        assert_eq!(
+            acquires(&world),
+            wins,
+            "the former leader responds, and has handed over {end}"
+        );
+    }
 }
 
 #[test]
