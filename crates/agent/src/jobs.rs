@@ -238,7 +238,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             }
             let before = context.notification_before(job);
             let stopping = stop(context, *mode, *checkpoint, *timeout, before);
-            let shutdown_lsn = match reason {
+            let final_wal = match reason {
                 StopReason::ForeignStart => server.outlast_unit(Box::pin(stopping)).await?,
                 _ => stopping.await?,
             };
@@ -253,7 +253,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                     chain(&error)
                 );
             }
-            Ok(JobReport::Stopped { shutdown_lsn })
+            Ok(JobReport::Stopped { final_wal })
         }
     }
 }
@@ -435,7 +435,7 @@ async fn stop(
         .server
         .stop_announced(request, &context.stop_policy, announcement);
     tokio::pin!(stop);
-    let mut shutdown_lsn = None;
+    let mut final_wal = None;
     let stopped = loop {
         tokio::select! {
             stopped = &mut stop => break stopped?,
@@ -447,7 +447,7 @@ async fn stop(
                 let progress = match event {
                     StopEvent::CheckpointWritten { checkpoint_lsn, previous_lsn, .. } => {
                         let lsn = previous_lsn.unwrap_or(checkpoint_lsn);
-                        shutdown_lsn = Some(lsn);
+                        final_wal = Some(lsn);
                         JobProgress::ShutdownCheckpoint(lsn)
                     }
                     StopEvent::NoBackends => JobProgress::NoBackends,
@@ -457,18 +457,18 @@ async fn stop(
             }
         }
     };
-    if stopped.mode == Some(postgres::StopMode::Fast) && shutdown_lsn.is_none() {
+    if stopped.mode == Some(postgres::StopMode::Fast) && final_wal.is_none() {
         let deadline = within(context.retry_timeout);
         let control = context.server.control_file(deadline).await;
         // A standby's last restartpoint is not the end of its WAL.
         let ended = |data: &ControlData| data.state == ControlState::ShutDown;
-        shutdown_lsn = control
+        final_wal = control
             .ok()
             .map(|control| control.data)
             .filter(ended)
             .map(|data| data.checkpoint_lsn);
     }
-    Ok(shutdown_lsn)
+    Ok(final_wal)
 }
 
 async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres::Error> {

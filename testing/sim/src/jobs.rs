@@ -401,7 +401,7 @@ impl World {
             return self.done(
                 run,
                 JobReport::Stopped {
-                    shutdown_lsn: position,
+                    final_wal: position,
                 },
             );
         }

@@ -28,7 +28,7 @@ pub(crate) fn decide(
     if demotion.mode.releases() && demotion.released_at.is_none() && cluster.is_led_by(s.me()) {
         // Without a lease, an earlier release may still take effect.
         if let Some(handover) = Handover::of(s, cluster).filter(|_| s.lease != Lease::None) {
-            return handover.decide(s, cluster, demotion.shutdown_lsn, why);
+            return handover.decide(s, cluster, demotion.final_wal, why);
         }
         why.record(
             Rule::DemotionRelease,
@@ -36,7 +36,7 @@ pub(crate) fn decide(
         );
         why.summary("released leader key voluntarily");
         return Ok(Some(Step::Store(StoreStep::ReleaseLeader {
-            optime: demotion.shutdown_lsn,
+            optime: demotion.final_wal,
         })));
     }
     if demotion.mode == DemotionMode::Offline {

@@ -12,7 +12,7 @@ pub struct Demotion {
     /// PostgreSQL has stopped.
     pub stopped: bool,
     /// The final WAL position, if the shutdown was clean.
-    pub shutdown_lsn: Option<Lsn>,
+    pub final_wal: Option<Lsn>,
     /// When the key was released, or known to be lost.
     pub released_at: Option<Moment>,
 }

@@ -324,7 +324,7 @@ impl Machine {
         self.memory.demotion = Some(Demotion {
             mode,
             stopped: false,
-            shutdown_lsn: None,
+            final_wal: None,
             released_at: None,
         });
         let catch_up = self

@@ -170,7 +170,7 @@ pub enum JobReport {
     /// PostgreSQL was stopped.
     Stopped {
         /// The final WAL position, if the shutdown was clean.
-        shutdown_lsn: Option<Lsn>,
+        final_wal: Option<Lsn>,
     },
     /// An optional stop has not signaled the server, because its successor has fallen behind, or is lost.
     StopPostponed,

@@ -348,7 +348,7 @@ impl Machine {
                             }
                         }
                         JobProgress::ShutdownCheckpoint(lsn) => {
-                            job.shutdown_lsn = Some(lsn);
+                            job.final_wal = Some(lsn);
                             self.passes.rerun_requested = true;
                         }
                         JobProgress::NoBackends => job.no_backends = true,
@@ -412,7 +412,7 @@ impl Machine {
                 self.memory.shutdown.get_or_insert(Shutdown {
                     since: now,
                     has_stopped: false,
-                    shutdown_lsn: None,
+                    final_wal: None,
                     stop_failed: false,
                     leave_server: None,
                 });

@@ -280,7 +280,7 @@ impl Machine {
             start_options,
             cancelling: false,
             no_backends: false,
-            shutdown_lsn: None,
+            final_wal: None,
             progress: None,
         });
         actions.push(Action::StartJob(job));
@@ -493,7 +493,7 @@ impl Machine {
         now: Moment,
         actions: &mut Vec<Action>,
     ) {
-        let JobReport::Stopped { shutdown_lsn } = report else {
+        let JobReport::Stopped { final_wal } = report else {
             self.memory.state = State::StopFailed;
             // A leader keeps its lock until the server has stopped. A kill needs no file.
             let must_end = matches!(
@@ -522,7 +522,7 @@ impl Machine {
                 *attempts = (*attempts).min(promotion::MAX_ATTEMPTS - 1);
                 if let Some(demotion) = &mut self.memory.demotion {
                     demotion.stopped = true;
-                    demotion.shutdown_lsn = shutdown_lsn;
+                    demotion.final_wal = final_wal;
                     if !mode.releases() {
                         demotion.released_at = Some(now);
                     }
@@ -535,7 +535,7 @@ impl Machine {
             StopReason::Shutdown => {
                 if let Some(shutdown) = &mut self.memory.shutdown {
                     shutdown.has_stopped = true;
-                    shutdown.shutdown_lsn = shutdown_lsn;
+                    shutdown.final_wal = final_wal;
                 }
             }
             StopReason::StaleData | StopReason::ForeignStart | StopReason::Upgrade => {}

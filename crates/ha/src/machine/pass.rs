@@ -247,12 +247,7 @@ impl Machine {
             if is_stopped {
                 handover.stopped_at.get_or_insert(now);
             }
-            if is_stopped
-                || self
-                    .job
-                    .as_ref()
-                    .is_some_and(|it| it.shutdown_lsn.is_some())
-            {
+            if is_stopped || self.job.as_ref().is_some_and(|it| it.final_wal.is_some()) {
                 handover.checkpoint_at.get_or_insert(now);
             }
         }

@@ -253,9 +253,9 @@ impl Machine {
             JobReport::Started { ready: true, .. } => "PostgreSQL accepts connections".into(),
             JobReport::Started { ready: false, .. } => "PostgreSQL is still starting".into(),
             JobReport::Stopped {
-                shutdown_lsn: Some(lsn),
+                final_wal: Some(lsn),
             } => format!("PostgreSQL has stopped, its WAL ends at {lsn}"),
-            JobReport::Stopped { shutdown_lsn: None } => "PostgreSQL has stopped".into(),
+            JobReport::Stopped { final_wal: None } => "PostgreSQL has stopped".into(),
             JobReport::Compared(Comparison::Diverged) => {
                 "the local WAL has diverged from the leader's".into()
             }

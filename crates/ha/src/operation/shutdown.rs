@@ -43,7 +43,7 @@ pub(crate) fn decide(
             ..
         } = job.job
         {
-            return release_early(s, cluster, job.shutdown_lsn, why);
+            return release_early(s, cluster, job.final_wal, why);
         }
         if matches!(job.job, Job::Stop { .. }) || job.cancelling {
             return Ok(Step::Wait);
@@ -84,7 +84,7 @@ pub(crate) fn decide(
             "PostgreSQL has stopped, so the leader key can be released",
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: shutdown.shutdown_lsn,
+            optime: shutdown.final_wal,
         }));
     }
     end(0, "shut down")
@@ -94,10 +94,10 @@ pub(crate) fn decide(
 fn release_early(
     s: &Situation<'_>,
     cluster: Option<&Cluster>,
-    shutdown_lsn: Option<primacy_model::Lsn>,
+    final_wal: Option<primacy_model::Lsn>,
     why: &mut Reasons,
 ) -> RuleResult<Step> {
-    if let (Some(cluster), Some(lsn)) = (cluster, shutdown_lsn)
+    if let (Some(cluster), Some(lsn)) = (cluster, final_wal)
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None
         && switchover::failover_is_possible(s, cluster, Some(lsn), why)?

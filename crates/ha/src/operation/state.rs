@@ -13,7 +13,7 @@ pub struct Shutdown {
     /// The shutdown has stopped PostgreSQL.
     pub has_stopped: bool,
     /// The final WAL position, if known.
-    pub shutdown_lsn: Option<Lsn>,
+    pub final_wal: Option<Lsn>,
     /// The stop failed: nothing more can be done.
     pub stop_failed: bool,
     /// Leave PostgreSQL running: this member never joined.

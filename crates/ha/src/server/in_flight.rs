@@ -39,9 +39,9 @@ pub(crate) fn decide(
     let handover = Handover::of(s, cluster);
     if let Some(handover) = handover
         && owner
-        && job.shutdown_lsn.is_some()
+        && job.final_wal.is_some()
         && hang::stop_is_stuck(s).is_none()
-        && let Some(step) = handover.decide(s, cluster, job.shutdown_lsn, why)?
+        && let Some(step) = handover.decide(s, cluster, job.final_wal, why)?
     {
         return Ok(step);
     }
@@ -54,7 +54,7 @@ pub(crate) fn decide(
         && mode.releases()
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None
-        && let Some(lsn) = job.shutdown_lsn
+        && let Some(lsn) = job.final_wal
         && switchover::failover_is_possible(s, cluster, Some(lsn), why)
             .map_err(|members| only_candidates(s, cluster, members))?
     {

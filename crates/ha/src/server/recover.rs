@@ -110,7 +110,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
 
 /// Returns whether the successor of a clean stop may be lost. The former leader has all commits, and must run to take part in the next race.
 fn is_successor_late(s: &Situation<'_>, cluster: &Cluster) -> bool {
-    let clean = s.memory.demotion.filter(|it| it.shutdown_lsn.is_some());
+    let clean = s.memory.demotion.filter(|it| it.final_wal.is_some());
     let released_at = clean.and_then(|it| it.released_at);
     released_at.is_some_and(|at| s.now.since(at) >= PROMOTION_TIMEOUT)
         && rewind::is_to_be_promoted(s, cluster)

@@ -20,7 +20,7 @@ pub struct JobInFlight {
     /// During a stop: no client backend is left that could acknowledge a commit.
     pub no_backends: bool,
     /// During a stop: the position of the shutdown checkpoint, while the postmaster is still running.
-    pub shutdown_lsn: Option<Lsn>,
+    pub final_wal: Option<Lsn>,
     /// A progress message for operators.
     pub progress: Option<String>,
 }

@@ -63,7 +63,7 @@ impl Machine {
             return;
         };
         let (Job::Stop { .. }, DemotionMode::DemoteCluster, Some(optime)) =
-            (job, demotion.mode, demotion.shutdown_lsn)
+            (job, demotion.mode, demotion.final_wal)
         else {
             return;
         };

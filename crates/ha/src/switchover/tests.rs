@@ -118,7 +118,7 @@ fn demotion_early_release_after_the_shutdown_checkpoint() {
             .failover(Some("pg1"), Some("pg2"))
             .job(job)
             .peers(&[("pg2", Some(reached))])
-            .with(|w| w.job.as_mut().expect("a job").shutdown_lsn = Some(Lsn(HERE + 8)))
+            .with(|w| w.job.as_mut().expect("a job").final_wal = Some(Lsn(HERE + 8)))
     };
     let released = Step::Store(StoreStep::ReleaseLeader {
         optime: Some(Lsn(HERE + 8)),
@@ -191,7 +191,7 @@ fn switchover_position_must_reach_the_shutdown_checkpoint() {
             timeout: None,
             reason: StopReason::Demotion(DemotionMode::Graceful),
         })
-        .with(|w| w.job.as_mut().unwrap().shutdown_lsn = Some(Lsn(HERE + 8)));
+        .with(|w| w.job.as_mut().unwrap().final_wal = Some(Lsn(HERE + 8)));
     assert_eq!(stopping.because(Rule::SwitchoverPosition), Step::Wait);
 }
 

@@ -209,7 +209,7 @@ impl Driver {
             Job::Stop { .. } => {
                 self.die();
                 JobReport::Stopped {
-                    shutdown_lsn: Some(Lsn(7)),
+                    final_wal: Some(Lsn(7)),
                 }
             }
             Job::CheckDivergence { .. } => JobReport::Compared(self.comparison),

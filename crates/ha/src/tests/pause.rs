@@ -174,7 +174,7 @@ fn pause_stopped_by_agent_is_started_again() {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Graceful,
             stopped: true,
-            shutdown_lsn: Some(POSITION),
+            final_wal: Some(POSITION),
             released_at: Some(NOW),
         });
     });
@@ -405,7 +405,7 @@ fn operator_restart_keeps_a_paused_primary() {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Offline,
             stopped: true,
-            shutdown_lsn: None,
+            final_wal: None,
             released_at: Some(crate::tests::world::NOW),
         });
     });
@@ -459,7 +459,7 @@ fn pause_shutdown_leaves_the_server_running() {
             w.memory.shutdown = Some(Shutdown {
                 since: NOW,
                 has_stopped: false,
-                shutdown_lsn: None,
+                final_wal: None,
                 stop_failed: false,
                 leave_server: None,
             });

@@ -229,7 +229,7 @@ impl World {
             since: NOW - Duration::from_secs(5),
             cancelling: false,
             no_backends: false,
-            shutdown_lsn: None,
+            final_wal: None,
             progress: None,
         });
         self

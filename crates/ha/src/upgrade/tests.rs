@@ -638,7 +638,7 @@ fn converted_data_does_not_start_without_the_store() {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Offline,
             stopped: true,
-            shutdown_lsn: None,
+            final_wal: None,
             released_at: Some(NOW),
         });
     });

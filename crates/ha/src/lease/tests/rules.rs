@@ -83,7 +83,7 @@ fn demotion_offline_starts_read_only() {
         w.memory.demotion = Some(crate::Demotion {
             mode: DemotionMode::Offline,
             stopped: true,
-            shutdown_lsn: None,
+            final_wal: None,
             released_at: Some(NOW),
         });
     });
@@ -207,7 +207,7 @@ fn demotion_hold_back_of_the_former_leader() {
                 w.memory.demotion = Some(Demotion {
                     mode: DemotionMode::Graceful,
                     stopped: true,
-                    shutdown_lsn: None,
+                    final_wal: None,
                     released_at: Some(NOW - Duration::from_secs(ago)),
                 });
             })
@@ -225,7 +225,7 @@ fn agent_stop_failed_leaves_the_leader_key() {
         w.memory.shutdown = Some(Shutdown {
             since: NOW,
             has_stopped: false,
-            shutdown_lsn: None,
+            final_wal: None,
             stop_failed: true,
             leave_server: None,
         });

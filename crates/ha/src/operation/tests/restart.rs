@@ -85,7 +85,7 @@ fn demotion_is_limited_by_primary_stop_timeout() {
             w.memory.shutdown = Some(Shutdown {
                 since: NOW,
                 has_stopped: false,
-                shutdown_lsn: None,
+                final_wal: None,
                 stop_failed: false,
                 leave_server: None,
             });

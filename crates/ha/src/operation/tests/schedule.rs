@@ -352,7 +352,7 @@ fn agent_shutdown_renews_the_lease_until_postgresql_has_stopped() {
         assert!(driver.machine.lease().is_held(driver.now));
         assert!(!driver.saw(|action| matches!(action, Action::Exit(_))));
     }
-    let actions = driver.step(Event::JobDone(JobReport::Stopped { shutdown_lsn: None }));
+    let actions = driver.step(Event::JobDone(JobReport::Stopped { final_wal: None }));
     driver.die();
     driver.seen.clear();
     driver.finish(actions);

@@ -192,7 +192,7 @@ fn sync_leave_before_the_agent_shuts_down() {
                 since: NOW,
                 leave_server: None,
                 has_stopped: false,
-                shutdown_lsn: None,
+                final_wal: None,
                 stop_failed: false,
             })
         })

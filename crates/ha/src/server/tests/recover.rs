@@ -201,7 +201,7 @@ fn divergence_rewind_interrupted_data_is_not_used() {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Offline,
             stopped: true,
-            shutdown_lsn: None,
+            final_wal: None,
             released_at: Some(NOW),
         });
     });

@@ -229,7 +229,7 @@ fn agent_read_only_unless_the_whole_cluster_stops() {
                 w.memory.shutdown = Some(Shutdown {
                     since: NOW,
                     has_stopped: true,
-                    shutdown_lsn: None,
+                    final_wal: None,
                     stop_failed: false,
                     leave_server: None,
                 });

@@ -24,7 +24,7 @@ fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> 
             w.memory.demotion = Some(Demotion {
                 mode: DemotionMode::Graceful,
                 stopped: true,
-                shutdown_lsn: checkpoint,
+                final_wal: checkpoint,
                 released_at: None,
             });
             w.memory.handover = Some(Handover {
