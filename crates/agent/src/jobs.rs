@@ -6,11 +6,11 @@ use std::time::Duration;
 use itertools::Itertools;
 use primacy_ha::citus::CitusEvent;
 use primacy_ha::{
-    CatchUp, Comparison, DemotionMode, Job, JobProgress, JobReport, Lease, LogicalSlot,
+    CatchUp, Comparison, DemotionMode, FinalWal, Job, JobProgress, JobReport, Lease, LogicalSlot,
     PROMOTION_WAKE_INTERVAL, Replay, Source, StartOptions, StopMode, StopReason, Upstream,
     ends_promotion_blockers,
 };
-use primacy_model::{ControlData, ControlState, CustomBootstrap, Lsn, PendingRestart, chain};
+use primacy_model::{ControlData, ControlState, CustomBootstrap, PendingRestart, chain};
 use primacy_postgres as postgres;
 use primacy_postgres::{
     Divergence, OperationLimit, RecoveryTarget, ReplicaRequest, RewindOutcome, RewindSource,
@@ -392,7 +392,7 @@ async fn stop(
     checkpoint: bool,
     timeout: Option<Duration>,
     before: Option<CitusEvent>,
-) -> Result<Option<Lsn>, postgres::Error> {
+) -> Result<Option<FinalWal>, postgres::Error> {
     let (sender, mut events) = mpsc::channel(8);
     let request = StopRequest {
         mode: match mode {
@@ -446,9 +446,10 @@ async fn stop(
             Some(event) = events.recv() => {
                 let progress = match event {
                     StopEvent::CheckpointWritten { checkpoint_lsn, previous_lsn, .. } => {
-                        let lsn = previous_lsn.unwrap_or(checkpoint_lsn);
-                        final_wal = Some(lsn);
-                        JobProgress::ShutdownCheckpoint(lsn)
+                        let optime = previous_lsn.unwrap_or(checkpoint_lsn);
+                        let wal = FinalWal { checkpoint: checkpoint_lsn, optime };
+                        final_wal = Some(wal);
+                        JobProgress::ShutdownCheckpoint(wal)
                     }
                     StopEvent::NoBackends => JobProgress::NoBackends,
                     StopEvent::Stopped => continue,
@@ -466,7 +467,10 @@ async fn stop(
             .ok()
             .map(|control| control.data)
             .filter(ended)
-            .map(|data| data.checkpoint_lsn);
+            .map(|data| FinalWal {
+                checkpoint: data.checkpoint_lsn,
+                optime: data.checkpoint_lsn,
+            });
     }
     Ok(final_wal)
 }

@@ -79,6 +79,7 @@ pub use seal::{
     Contact, Doubt, FollowedLeader, Leadership, Pulse, Seal, SealAnswers, SealCounts, SealProgress,
     SealReport, SealRequest, Silence, SilenceTimeout, SilentStandby, StandbyWatch, TakeOver,
 };
+pub use server::final_wal::FinalWal;
 pub use server::state::{JobInFlight, StartOptions, StartProgress};
 pub use server::successors::successors;
 pub use situation::{Local, Memory, Situation, StoreView};

@@ -104,7 +104,7 @@ impl Server {
         Ok((!output.status.success()).then_some(output.stderr))
     }
 
-    /// The position that a replica must have to hold everything up to a shutdown checkpoint: the checkpoint,
+    /// The position before which all commits of a stopped primary lie: its shutdown checkpoint,
     /// or the WAL switch record before it, which archiving leaves there. `None` when the records cannot be
     /// read.
     pub(crate) async fn position_before_checkpoint(

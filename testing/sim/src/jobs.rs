@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Comparison, Event, Job, JobProgress, JobReport, StopMode};
+use primacy_ha::{Comparison, Event, FinalWal, Job, JobProgress, JobReport, StopMode};
 
 use crate::invariants;
 use crate::node::{AgentTask, upstream_of};
@@ -396,7 +396,10 @@ impl World {
 
     fn poll_stop(&mut self, run: Run, until: Option<Instant>, is_reported: bool) {
         let node = run.node();
-        let position = self.shutdown_position(node);
+        let position = self.shutdown_position(node).map(|checkpoint| FinalWal {
+            checkpoint,
+            optime: checkpoint,
+        });
         if self.servers[node].running.is_none() {
             return self.done(
                 run,

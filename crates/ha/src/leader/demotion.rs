@@ -36,7 +36,7 @@ pub(crate) fn decide(
         );
         why.summary("released leader key voluntarily");
         return Ok(Some(Step::Store(StoreStep::ReleaseLeader {
-            optime: demotion.final_wal,
+            optime: demotion.final_wal.map(|it| it.optime),
         })));
     }
     if demotion.mode == DemotionMode::Offline {

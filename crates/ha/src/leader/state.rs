@@ -1,8 +1,9 @@
 //! The progress of a promotion and of a demotion.
 
-use primacy_model::{Lsn, Timeline};
+use primacy_model::Timeline;
 
 use crate::decision::DemotionMode;
+use crate::server::final_wal::FinalWal;
 use crate::time::Moment;
 
 /// The progress of a demotion.
@@ -12,7 +13,7 @@ pub struct Demotion {
     /// PostgreSQL has stopped.
     pub stopped: bool,
     /// The final WAL position, if the shutdown was clean.
-    pub final_wal: Option<Lsn>,
+    pub final_wal: Option<FinalWal>,
     /// When the key was released, or known to be lost.
     pub released_at: Option<Moment>,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::{
-    Cluster, Lsn, MemberData, MemberName, Observation, PendingRestart, PostmasterIdentity,
+    Cluster, MemberData, MemberName, Observation, PendingRestart, PostmasterIdentity,
     ScheduledRestart, SystemIdentifier,
 };
 
@@ -12,6 +12,7 @@ use crate::failsafe::state::{FailsafeLeader, FailsafeReply};
 use crate::lease::state::FenceState;
 use crate::race::state::Peers;
 use crate::seal::{Pulse, SealReport, SealRequest, Silence};
+use crate::server::final_wal::FinalWal;
 use crate::situation::Local;
 use crate::time::Moment;
 
@@ -149,7 +150,7 @@ pub enum JobProgress {
     /// The postmaster is running but not ready yet.
     Spawned(PostmasterIdentity),
     /// The shutdown checkpoint is written, but the postmaster is still running.
-    ShutdownCheckpoint(Lsn),
+    ShutdownCheckpoint(FinalWal),
     /// No client backend is left that could acknowledge a commit.
     NoBackends,
     /// A progress message for operators.
@@ -170,7 +171,7 @@ pub enum JobReport {
     /// PostgreSQL was stopped.
     Stopped {
         /// The final WAL position, if the shutdown was clean.
-        final_wal: Option<Lsn>,
+        final_wal: Option<FinalWal>,
     },
     /// An optional stop has not signaled the server, because its successor has fallen behind, or is lost.
     StopPostponed,

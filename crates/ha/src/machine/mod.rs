@@ -347,8 +347,8 @@ impl Machine {
                                 actions.push(Action::KillNow);
                             }
                         }
-                        JobProgress::ShutdownCheckpoint(lsn) => {
-                            job.final_wal = Some(lsn);
+                        JobProgress::ShutdownCheckpoint(wal) => {
+                            job.final_wal = Some(wal);
                             self.passes.rerun_requested = true;
                         }
                         JobProgress::NoBackends => job.no_backends = true,

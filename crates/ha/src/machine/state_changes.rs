@@ -253,8 +253,8 @@ impl Machine {
             JobReport::Started { ready: true, .. } => "PostgreSQL accepts connections".into(),
             JobReport::Started { ready: false, .. } => "PostgreSQL is still starting".into(),
             JobReport::Stopped {
-                final_wal: Some(lsn),
-            } => format!("PostgreSQL has stopped, its WAL ends at {lsn}"),
+                final_wal: Some(wal),
+            } => format!("PostgreSQL has stopped, its WAL ends at {}", wal.optime),
             JobReport::Stopped { final_wal: None } => "PostgreSQL has stopped".into(),
             JobReport::Compared(Comparison::Diverged) => {
                 "the local WAL has diverged from the leader's".into()

@@ -7,6 +7,7 @@ use crate::decision::{Exit, Job, Step, StopMode, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
+use crate::server::final_wal::FinalWal;
 use crate::situation::{Situation, StoreView};
 use crate::{operation, switchover};
 
@@ -84,7 +85,7 @@ pub(crate) fn decide(
             "PostgreSQL has stopped, so the leader key can be released",
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: shutdown.final_wal,
+            optime: shutdown.final_wal.map(|it| it.optime),
         }));
     }
     end(0, "shut down")
@@ -94,19 +95,21 @@ pub(crate) fn decide(
 fn release_early(
     s: &Situation<'_>,
     cluster: Option<&Cluster>,
-    final_wal: Option<primacy_model::Lsn>,
+    final_wal: Option<FinalWal>,
     why: &mut Reasons,
 ) -> RuleResult<Step> {
-    if let (Some(cluster), Some(lsn)) = (cluster, final_wal)
+    if let (Some(cluster), Some(wal)) = (cluster, final_wal)
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None
-        && switchover::failover_is_possible(s, cluster, Some(lsn), why)?
+        && switchover::failover_is_possible(s, cluster, Some(wal.end()), why)?
     {
         why.record(
             Rule::DemotionEarlyRelease,
-            format!("a candidate has the shutdown checkpoint {lsn}"),
+            format!("a candidate has the shutdown checkpoint {}", wal.checkpoint),
         );
-        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: Some(lsn) }));
+        return Ok(Step::Store(StoreStep::ReleaseLeader {
+            optime: Some(wal.optime),
+        }));
     }
     Ok(Step::Wait)
 }

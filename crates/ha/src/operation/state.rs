@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_model::Lsn;
-
+use crate::server::final_wal::FinalWal;
 use crate::time::Moment;
 
 /// The progress of the agent's shutdown.
@@ -13,7 +12,7 @@ pub struct Shutdown {
     /// The shutdown has stopped PostgreSQL.
     pub has_stopped: bool,
     /// The final WAL position, if known.
-    pub final_wal: Option<Lsn>,
+    pub final_wal: Option<FinalWal>,
     /// The stop failed: nothing more can be done.
     pub stop_failed: bool,
     /// Leave PostgreSQL running: this member never joined.

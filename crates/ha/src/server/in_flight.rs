@@ -54,16 +54,18 @@ pub(crate) fn decide(
         && mode.releases()
         && cluster.is_led_by(s.me())
         && s.lease != Lease::None
-        && let Some(lsn) = job.final_wal
-        && switchover::failover_is_possible(s, cluster, Some(lsn), why)
+        && let Some(wal) = job.final_wal
+        && switchover::failover_is_possible(s, cluster, Some(wal.end()), why)
             .map_err(|members| only_candidates(s, cluster, members))?
     {
         // A candidate has the shutdown checkpoint, so no commit can be lost, even if the postmaster is still archiving.
         why.record(
             Rule::DemotionEarlyRelease,
-            format!("a candidate has the shutdown checkpoint {lsn}"),
+            format!("a candidate has the shutdown checkpoint {}", wal.checkpoint),
         );
-        return Ok(Step::Store(StoreStep::ReleaseLeader { optime: Some(lsn) }));
+        return Ok(Step::Store(StoreStep::ReleaseLeader {
+            optime: Some(wal.optime),
+        }));
     }
 
     if let Job::Stop {

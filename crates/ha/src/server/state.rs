@@ -5,6 +5,7 @@ use std::time::Duration;
 use primacy_model::{Lsn, Timeline};
 
 use crate::decision::Job;
+use crate::server::final_wal::FinalWal;
 use crate::time::Moment;
 
 /// The running job.
@@ -20,7 +21,7 @@ pub struct JobInFlight {
     /// During a stop: no client backend is left that could acknowledge a commit.
     pub no_backends: bool,
     /// During a stop: the position of the shutdown checkpoint, while the postmaster is still running.
-    pub final_wal: Option<Lsn>,
+    pub final_wal: Option<FinalWal>,
     /// A progress message for operators.
     pub progress: Option<String>,
 }

@@ -5,6 +5,7 @@ use primacy_model::{Role, Status};
 use crate::decision::{DemotionMode, Job};
 use crate::lease::state::Lease;
 use crate::machine::{Action, CallbackEvent, Machine};
+use crate::server::final_wal::FinalWal;
 
 impl Machine {
     /// Returns whether this member holds the lock of a standby cluster.
@@ -62,7 +63,7 @@ impl Machine {
         let Some(demotion) = &self.memory.demotion else {
             return;
         };
-        let (Job::Stop { .. }, DemotionMode::DemoteCluster, Some(optime)) =
+        let (Job::Stop { .. }, DemotionMode::DemoteCluster, Some(FinalWal { optime, .. })) =
             (job, demotion.mode, demotion.final_wal)
         else {
             return;

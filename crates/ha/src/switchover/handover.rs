@@ -17,6 +17,7 @@ use super::{lies_ahead, successor};
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
+use crate::server::final_wal::FinalWal;
 use crate::server::hang;
 use crate::situation::Situation;
 use crate::time::Moment;
@@ -59,7 +60,7 @@ impl Handover {
         &self,
         s: &Situation<'_>,
         cluster: &Cluster,
-        checkpoint: Option<Lsn>,
+        checkpoint: Option<FinalWal>,
         why: &mut Reasons,
     ) -> RuleResult<Option<Step>> {
         let is_current =
@@ -68,9 +69,14 @@ impl Handover {
             return Ok(None);
         };
         let successor = request.candidate.as_ref().unwrap_or(&self.successor);
-        let release = Step::Store(StoreStep::ReleaseLeader { optime: checkpoint });
+        let release = Step::Store(StoreStep::ReleaseLeader {
+            optime: checkpoint.map(|it| it.optime),
+        });
         // After `primary_stop_timeout`, the rules of `/sync` still protect each synchronous commit.
-        let Some(position) = checkpoint.or(s.sync_is_active(cluster).then_some(Lsn::ZERO)) else {
+        let Some(position) = checkpoint
+            .map(FinalWal::end)
+            .or(s.sync_is_active(cluster).then_some(Lsn::ZERO))
+        else {
             if let Some(hang) = hang::failover_limitation(s) {
                 why.record(
                     Rule::DemotionRelease,

@@ -9,7 +9,7 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Lsn, ScheduledAt, Tags, Timeline, Version};
 use serde_json::json;
 
-use crate::tests::world::{NOW, POSITION, World, slow_replay};
+use crate::tests::world::{NOW, POSITION, World, final_wal, slow_replay};
 use crate::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 
 const HERE: u64 = POSITION.0;
@@ -118,16 +118,16 @@ fn demotion_early_release_after_the_shutdown_checkpoint() {
             .failover(Some("pg1"), Some("pg2"))
             .job(job)
             .peers(&[("pg2", Some(reached))])
-            .with(|w| w.job.as_mut().expect("a job").final_wal = Some(Lsn(HERE + 8)))
+            .with(|w| w.job.as_mut().expect("a job").final_wal = Some(final_wal(Lsn(HERE + 8))))
     };
     let released = Step::Store(StoreStep::ReleaseLeader {
-        optime: Some(Lsn(HERE + 8)),
+        optime: Some(Lsn(HERE + 3)),
     });
     assert_eq!(
         stopping(HERE + 8).because(Rule::DemotionEarlyRelease),
         released
     );
-    assert_eq!(stopping(HERE).step(), Step::Wait);
+    assert_eq!(stopping(HERE + 7).step(), Step::Wait);
 }
 
 /// The leader is asked to hand over to any member.
@@ -191,7 +191,7 @@ fn switchover_position_must_reach_the_shutdown_checkpoint() {
             timeout: None,
             reason: StopReason::Demotion(DemotionMode::Graceful),
         })
-        .with(|w| w.job.as_mut().unwrap().final_wal = Some(Lsn(HERE + 8)));
+        .with(|w| w.job.as_mut().unwrap().final_wal = Some(final_wal(Lsn(HERE + 8))));
     assert_eq!(stopping.because(Rule::SwitchoverPosition), Step::Wait);
 }
 

@@ -209,7 +209,10 @@ impl Driver {
             Job::Stop { .. } => {
                 self.die();
                 JobReport::Stopped {
-                    final_wal: Some(Lsn(7)),
+                    final_wal: Some(crate::FinalWal {
+                        checkpoint: Lsn(7),
+                        optime: Lsn(7),
+                    }),
                 }
             }
             Job::CheckDivergence { .. } => JobReport::Compared(self.comparison),

@@ -174,7 +174,7 @@ fn pause_stopped_by_agent_is_started_again() {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Graceful,
             stopped: true,
-            final_wal: Some(POSITION),
+            final_wal: Some(crate::tests::world::final_wal(POSITION)),
             released_at: Some(NOW),
         });
     });

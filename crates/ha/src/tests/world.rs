@@ -14,8 +14,8 @@ use primacy_model::{
 use serde_json::{Map, Value, json};
 
 use crate::{
-    Decision, FollowProgress, Job, JobInFlight, Lease, Local, Memory, Moment, PeerReport, Peers,
-    PromotionProgress, Rule, SealAnswers, Situation, Step, StoreView, decide,
+    Decision, FinalWal, FollowProgress, Job, JobInFlight, Lease, Local, Memory, Moment, PeerReport,
+    Peers, PromotionProgress, Rule, SealAnswers, Situation, Step, StoreView, decide,
 };
 
 pub(crate) const NOW: Moment = Moment(Duration::from_secs(1_000));
@@ -321,6 +321,14 @@ pub(crate) fn held() -> Lease {
     Lease::Held {
         until: NOW + Duration::from_secs(25),
         failing_since: None,
+    }
+}
+
+/// Returns the last WAL of a primary whose successor needs `end`. The padding of a WAL switch precedes its checkpoint.
+pub(crate) fn final_wal(end: Lsn) -> FinalWal {
+    FinalWal {
+        checkpoint: Lsn(end.0 - 1),
+        optime: Lsn(end.0 - 5),
     }
 }
 

@@ -124,7 +124,7 @@ pub enum StopEvent {
     /// The control file says "shut down". The postmaster may still live, archiving or sending WAL.
     CheckpointWritten {
         checkpoint_lsn: Lsn,
-        /// The position that a replica must have: the checkpoint, or the WAL switch record before it.
+        /// The position before which all commits lie: the checkpoint, or the WAL switch record before it.
         /// `None` when it could not be found out.
         previous_lsn: Option<Lsn>,
         timeline: Option<Timeline>,

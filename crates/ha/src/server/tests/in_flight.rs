@@ -123,7 +123,7 @@ fn demotion_early_release_asks_only_candidates() {
         let stop = crate::leader::demotion::demote_within(DemotionMode::Graceful, None);
         let Step::StartJob(stop) = stop else { panic!() };
         let mut world = world.job(stop);
-        world.job.as_mut().unwrap().final_wal = Some(POSITION);
+        world.job.as_mut().unwrap().final_wal = Some(crate::tests::world::final_wal(POSITION));
         match world.step() {
             Step::AskPeers(members) => members.keys().map(ToString::to_string).collect::<Vec<_>>(),
             step => panic!("{step:?}"),

@@ -1,4 +1,4 @@
-//! pg1 has stopped for a switchover to pg2, with its shutdown checkpoint at `END`.
+//! pg1 has stopped for a switchover to pg2, and a successor needs its WAL up to `END`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use primacy_model::{
 
 use super::{CLEARED, HERE};
 use crate::leader::state::Demotion;
-use crate::tests::world::{NOW, World, leader, system};
+use crate::tests::world::{NOW, World, final_wal, leader, system};
 use crate::{DemotionMode, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
 
 const END: Lsn = Lsn(HERE + 800);
@@ -24,7 +24,7 @@ fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> 
             w.memory.demotion = Some(Demotion {
                 mode: DemotionMode::Graceful,
                 stopped: true,
-                final_wal: checkpoint,
+                final_wal: checkpoint.map(final_wal),
                 released_at: None,
             });
             w.memory.handover = Some(Handover {
@@ -53,13 +53,15 @@ fn switchover_position_is_recorded_before_the_lock_is_released() {
     world.cluster.failover = Some(request);
     assert_eq!(
         world.step(),
-        Step::Store(StoreStep::ReleaseLeader { optime: Some(END) })
+        Step::Store(StoreStep::ReleaseLeader {
+            optime: Some(final_wal(END).optime)
+        })
     );
 }
 
 #[test]
 fn the_leader_leads_again_if_its_successor_lacks_the_checkpoint() {
-    for position in [Some(HERE), None] {
+    for position in [Some(HERE), Some(final_wal(END).checkpoint.0), None] {
         assert!(matches!(
             stopped(2, Some(END), position).step(),
             Step::WaitUntil(_)
