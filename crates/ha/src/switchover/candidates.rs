@@ -168,30 +168,26 @@ fn is_able(
         );
         return false;
     }
+    // The leader's stop ends the stream, from which a standby may know its timeline. The position then replaces the remaining tests.
     if let Some(min_lsn) = min_lsn {
-        if peer.position < min_lsn {
-            why.record(
-                Rule::SwitchoverPosition,
-                format!("{name} is at {}, before {min_lsn}", peer.position),
-            );
-            return false;
-        }
+        let has_position = peer.position >= min_lsn;
+        let relation = if has_position { "not before" } else { "before" };
         why.record(
             Rule::SwitchoverPosition,
-            format!("{name} is at {}, not before {min_lsn}", peer.position),
+            format!("{name} is at {}, {relation} {min_lsn}", peer.position),
         );
-    } else {
-        let lag = peer.position.behind(cluster.status.optime);
-        let limit = s.global.maximum_lag_on_failover;
-        let is_lagging = excess_lag(peer.position, cluster, s.global).is_some();
-        let relation = if is_lagging { ">" } else { "<=" };
-        why.record(
-            Rule::SwitchoverLag,
-            format!("{name} lags {lag} {relation} maximum_lag_on_failover {limit}"),
-        );
-        if is_lagging {
-            return false;
-        }
+        return has_position;
+    }
+    let lag = peer.position.behind(cluster.status.optime);
+    let limit = s.global.maximum_lag_on_failover;
+    let is_lagging = excess_lag(peer.position, cluster, s.global).is_some();
+    let relation = if is_lagging { ">" } else { "<=" };
+    why.record(
+        Rule::SwitchoverLag,
+        format!("{name} lags {lag} {relation} maximum_lag_on_failover {limit}"),
+    );
+    if is_lagging {
+        return false;
     }
     if s.global.check_timeline
         && let Some(known) = cluster.timeline()

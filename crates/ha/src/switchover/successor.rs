@@ -33,13 +33,23 @@ pub(crate) fn able<'a>(
     cluster: &Cluster,
     request: &FailoverRequest,
 ) -> Vec<(&'a MemberName, &'a PeerReport)> {
+    able_at(s, cluster, request, None)
+}
+
+/// Like [`able`]. After the leader's stop, `position` is the end of its WAL.
+fn able_at<'a>(
+    s: &Situation<'a>,
+    cluster: &Cluster,
+    request: &FailoverRequest,
+    position: Option<Lsn>,
+) -> Vec<(&'a MemberName, &'a PeerReport)> {
     let is_possible = |request: &FailoverRequest| {
         possible_for(
             s,
             cluster,
             Some(request),
             None,
-            None,
+            position,
             &mut Reasons::default(),
         )
         .unwrap_or(false)
@@ -68,8 +78,7 @@ pub(super) fn with_position<'a>(
     request: &FailoverRequest,
     position: Lsn,
 ) -> Option<&'a MemberName> {
-    let mut able = able(s, cluster, request);
-    able.retain(|(_, report)| report.position >= position);
+    let mut able = able_at(s, cluster, request, Some(position));
     rank(s, cluster, &mut able, |_| false);
     able.first().map(|(name, _)| *name)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_model::{
-    ControlState, FailoverRequest, FlushedWal, Lsn, Role, State, Timeline, Version,
+    ControlState, FailoverRequest, FlushedWal, History, Lsn, Role, State, Timeline, Version,
 };
 
 use super::{CLEARED, HERE};
@@ -86,6 +86,22 @@ fn another_member_with_the_checkpoint_replaces_a_successor_that_no_operator_has_
     assert!(matches!(lost(1).step(), Step::WaitUntil(_)));
     assert_eq!(written(lost(2).step()).candidate, Some("pg3".into()));
     assert_eq!(lost(3).failover(Some("pg1"), Some("pg2")).step(), CLEARED);
+}
+
+#[test]
+fn switchover_timeline_is_not_needed_after_the_stop() {
+    for (seconds_ago, name) in [(0, "pg2"), (2, "pg3")] {
+        let world = stopped(seconds_ago, Some(END), None)
+            .peers(&[(name, Some(END.0))])
+            .with(|w| {
+                w.global.check_timeline = true;
+                w.cluster.history = Some(History::default());
+                let reports = w.peers.iter_mut().flatten();
+                reports.for_each(|(_, report)| report.as_mut().unwrap().timeline = None);
+            });
+        assert!(world.cluster.timeline().is_some());
+        assert_eq!(written(world.step()).candidate, Some(name.into()));
+    }
 }
 
 #[test]
