@@ -640,8 +640,9 @@ rules! {
     }
 
     StartFailover = "start.failover" {
-        condition: "With `primary_start_timeout: 0`, a leader whose PostgreSQL server crashed hands over if another member can lead.",
-        reason: "The configuration prefers a failover to crash recovery.",
+        condition: "With `primary_start_timeout: 0`, or if an operator requests a failover, a leader whose PostgreSQL server crashed hands \
+                    over if another member can lead.",
+        reason: "The configuration or the operator prefers a failover to crash recovery.",
         remedy: "To restart a crashed primary instead, raise `primary_start_timeout`.",
     }
     StartLongRecovery = "start.long-recovery" {

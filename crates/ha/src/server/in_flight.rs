@@ -81,6 +81,15 @@ pub(crate) fn decide(
         return Ok(Step::CancelJob);
     }
 
+    if owner && matches!(job.job, Job::CrashRecovery | Job::StartPrimary { .. }) {
+        if let Some(step) = switchover::refuse_during_recovery(s, cluster, why) {
+            return Ok(step);
+        }
+        if switchover::failover_ends_start(s, cluster, why)? {
+            return Ok(Step::CancelJob);
+        }
+    }
+
     if job.job == Job::CrashRecovery
         && owner
         && s.now.since(job.since) >= s.global.primary_start_timeout

@@ -30,6 +30,9 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("stopped PostgreSQL to fail over after a crash");
         return Ok(demote(s, DemotionMode::Immediate));
     }
+    if leads && switchover::failover_ends_start(s, cluster, why)? {
+        return Ok(demote(s, DemotionMode::Immediate));
+    }
     if let Some(step) = crash::decide(s, cluster, why)? {
         return Ok(step);
     }

@@ -62,6 +62,9 @@ pub(crate) fn leader_side(
     if request.candidate.is_none() && s.global.pause {
         return clear(why, "paused: only a named candidate can take over".into());
     }
+    if let Some(step) = refuse_during_recovery(s, cluster, why) {
+        return Ok(Some(step));
+    }
     let catch_up = s.memory.catch_up.as_ref();
     let is_possible = possible_for(s, cluster, Some(request), None, None, why);
     if !is_possible.map_err(|members| only_candidates(s, cluster, members))? {
@@ -105,6 +108,52 @@ pub(crate) fn leader_side(
         "manual failover: demoting myself"
     });
     Ok(Some(demote(s, DemotionMode::Graceful)))
+}
+
+/// Removes a due switchover while an asynchronous primary recovers from a crash. The stop would interrupt the recovery, and if the
+/// successor then lacked WAL, the recovery would begin again.
+pub(crate) fn refuse_during_recovery(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let request = cluster.failover.as_ref()?;
+    let is_due = request.is_switchover() && !lies_ahead(s, request);
+    if !is_due || s.server.wal_to_recover.is_none() || s.sync_is_active(cluster) {
+        return None;
+    }
+    let candidate = request
+        .candidate
+        .as_ref()
+        .map_or("MEMBER", |it| it.as_str());
+    why.record(
+        Rule::SwitchoverInvalid,
+        format!(
+            "PostgreSQL on {} is in crash recovery, and a switchover needs a clean shutdown. Wait for the recovery, or run \
+             `primacy failover --candidate {candidate}`, which loses the commits that the candidate has not received",
+            s.me()
+        ),
+    );
+    why.summary("clearing the failover request");
+    Some(Step::Store(StoreStep::ClearFailover(request.version)))
+}
+
+/// Returns whether an operator has requested a failover that can take place now. A leader without a running primary then stops trying
+/// to start one.
+pub(crate) fn failover_ends_start(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<bool> {
+    let is_requested = (cluster.failover.as_ref()).is_some_and(|it| !it.is_switchover());
+    let ends = is_requested
+        && failover_is_possible(s, cluster, None, why)
+            .map_err(|members| only_candidates(s, cluster, members))?;
+    if ends {
+        why.record(Rule::StartFailover, "an operator has requested a failover");
+        why.summary("manual failover: demoting myself");
+    }
+    Ok(ends)
 }
 
 /// Returns whether `why` has refused a candidate for its timeline, although it has had no time to follow this leader.

@@ -1,6 +1,7 @@
 //! Switchovers and failovers that an operator requests.
 
 mod handover;
+mod recovery;
 
 use std::time::Duration;
 
