@@ -43,6 +43,9 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a comparison with the leader, which runs a few queries and reads one WAL file.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to find the end of the WAL after an unclean stop. That takes milliseconds unless the disk hangs, and no member accepts
+/// writes meanwhile.
+const FINAL_WAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to request a promotion, which only sends a signal.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -238,10 +241,16 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             }
             let before = context.notification_before(job);
             let stopping = stop(context, *mode, *checkpoint, *timeout, before);
-            let final_wal = match reason {
+            let mut final_wal = match reason {
                 StopReason::ForeignStart => server.outlast_unit(Box::pin(stopping)).await?,
                 _ => stopping.await?,
             };
+            if *reason == StopReason::Demotion(DemotionMode::Graceful) && final_wal.is_none() {
+                match server.end_after_crash(within(FINAL_WAL_TIMEOUT)).await {
+                    Ok(end) => final_wal = end.map(|it| FinalWal::Crash(it.lsn)),
+                    Err(error) => tracing::debug!("{}", chain(&error)),
+                }
+            }
             if *reason == StopReason::Demotion(DemotionMode::DemoteCluster)
                 && let Err(error) = server
                     .archive_shutdown_checkpoint(&context.until(ARCHIVE_TIMEOUT))
@@ -447,7 +456,7 @@ async fn stop(
                 let progress = match event {
                     StopEvent::CheckpointWritten { checkpoint_lsn, previous_lsn, .. } => {
                         let optime = previous_lsn.unwrap_or(checkpoint_lsn);
-                        let wal = FinalWal { checkpoint: checkpoint_lsn, optime };
+                        let wal = FinalWal::Checkpoint { start: checkpoint_lsn, optime };
                         final_wal = Some(wal);
                         JobProgress::ShutdownCheckpoint(wal)
                     }
@@ -467,8 +476,8 @@ async fn stop(
             .ok()
             .map(|control| control.data)
             .filter(ended)
-            .map(|data| FinalWal {
-                checkpoint: data.checkpoint_lsn,
+            .map(|data| FinalWal::Checkpoint {
+                start: data.checkpoint_lsn,
                 optime: data.checkpoint_lsn,
             });
     }

@@ -347,8 +347,8 @@ rules! {
         remedy: "Check why the member does not follow the leader: `primacy why MEMBER`.",
     }
     SwitchoverPosition = "switchover.position" {
-        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint. If the \
-                    successor of a switchover lacks it, the former leader leads again.",
+        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint, or all \
+                    WAL after an unclean stop. If the successor of a switchover lacks it, the former leader leads again.",
         reason: "A member that has it has all commits.",
         remedy: "Repair the member's replication, and repeat the switchover. `primacy failover` accepts the loss of commits.",
     }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use primacy_ha::{Comparison, Event, FinalWal, Job, JobProgress, JobReport, StopMode};
+use primacy_ha::{
+    Comparison, DemotionMode, Event, FinalWal, Job, JobProgress, JobReport, StopMode,
+};
+use primacy_model::Lsn;
 
 use crate::invariants;
 use crate::node::{AgentTask, upstream_of};
@@ -396,15 +399,22 @@ impl World {
 
     fn poll_stop(&mut self, run: Run, until: Option<Instant>, is_reported: bool) {
         let node = run.node();
-        let position = self.shutdown_position(node).map(|checkpoint| FinalWal {
-            checkpoint,
-            optime: checkpoint,
-        });
+        let position = self
+            .shutdown_position(node)
+            .map(|start| FinalWal::Checkpoint {
+                start,
+                optime: start,
+            });
         if self.servers[node].running.is_none() {
+            let demotion = self.machine(node).and_then(|it| it.memory().demotion);
+            let is_graceful = demotion.is_some_and(|it| it.mode == DemotionMode::Graceful);
+            let server = &self.servers[node];
+            let crash = (is_graceful && server.has_crashed_as_primary())
+                .then_some(FinalWal::Crash(Lsn(server.disk.flushed)));
             return self.done(
                 run,
                 JobReport::Stopped {
-                    final_wal: position,
+                    final_wal: position.or(crash),
                 },
             );
         }

@@ -9,6 +9,7 @@ use crate::decision::{DemotionMode, Job, Step, StopReason, StoreStep};
 use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
+use crate::server::final_wal::FinalWal;
 use crate::situation::Situation;
 use crate::switchover::handover::Handover;
 
@@ -36,7 +37,7 @@ pub(crate) fn decide(
         );
         why.summary("released leader key voluntarily");
         return Ok(Some(Step::Store(StoreStep::ReleaseLeader {
-            optime: demotion.final_wal.map(|it| it.optime),
+            optime: demotion.final_wal.and_then(FinalWal::optime),
         })));
     }
     if demotion.mode == DemotionMode::Offline {

@@ -12,7 +12,7 @@ pub struct Demotion {
     pub mode: DemotionMode,
     /// PostgreSQL has stopped.
     pub stopped: bool,
-    /// The final WAL position, if the shutdown was clean.
+    /// Where the WAL ends, if that is known.
     pub final_wal: Option<FinalWal>,
     /// When the key was released, or known to be lost.
     pub released_at: Option<Moment>,

@@ -170,7 +170,7 @@ pub enum JobReport {
     },
     /// PostgreSQL was stopped.
     Stopped {
-        /// The final WAL position, if the shutdown was clean.
+        /// Where the WAL ends, if that is known.
         final_wal: Option<FinalWal>,
     },
     /// An optional stop has not signaled the server, because its successor has fallen behind, or is lost.

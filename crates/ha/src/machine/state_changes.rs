@@ -254,7 +254,10 @@ impl Machine {
             JobReport::Started { ready: false, .. } => "PostgreSQL is still starting".into(),
             JobReport::Stopped {
                 final_wal: Some(wal),
-            } => format!("PostgreSQL has stopped, its WAL ends at {}", wal.optime),
+            } => format!(
+                "PostgreSQL has stopped, its WAL ends at {}",
+                wal.optime().unwrap_or(wal.end())
+            ),
             JobReport::Stopped { final_wal: None } => "PostgreSQL has stopped".into(),
             JobReport::Compared(Comparison::Diverged) => {
                 "the local WAL has diverged from the leader's".into()

@@ -85,7 +85,7 @@ pub(crate) fn decide(
             "PostgreSQL has stopped, so the leader key can be released",
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: shutdown.final_wal.map(|it| it.optime),
+            optime: shutdown.final_wal.and_then(FinalWal::optime),
         }));
     }
     end(0, "shut down")
@@ -105,10 +105,13 @@ fn release_early(
     {
         why.record(
             Rule::DemotionEarlyRelease,
-            format!("a candidate has the shutdown checkpoint {}", wal.checkpoint),
+            format!(
+                "a candidate has the shutdown checkpoint, and all WAL before {}",
+                wal.end()
+            ),
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: Some(wal.optime),
+            optime: wal.optime(),
         }));
     }
     Ok(Step::Wait)

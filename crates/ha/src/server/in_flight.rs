@@ -61,10 +61,13 @@ pub(crate) fn decide(
         // A candidate has the shutdown checkpoint, so no commit can be lost, even if the postmaster is still archiving.
         why.record(
             Rule::DemotionEarlyRelease,
-            format!("a candidate has the shutdown checkpoint {}", wal.checkpoint),
+            format!(
+                "a candidate has the shutdown checkpoint, and all WAL before {}",
+                wal.end()
+            ),
         );
         return Ok(Step::Store(StoreStep::ReleaseLeader {
-            optime: Some(wal.optime),
+            optime: wal.optime(),
         }));
     }
 

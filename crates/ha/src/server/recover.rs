@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, ControlState, Observation, Role, State};
 
+use super::final_wal::FinalWal;
 use super::{crash, restore};
 use crate::decision::{DemotionMode, Job, LogLevel, Step, StoreStep, Upstream};
 use crate::leader::demotion::demote;
@@ -113,7 +114,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
 
 /// Returns whether the successor of a clean stop may be lost. The former leader has all commits, and must run to take part in the next race.
 fn is_successor_late(s: &Situation<'_>, cluster: &Cluster) -> bool {
-    let clean = s.memory.demotion.filter(|it| it.final_wal.is_some());
+    let clean = s
+        .memory
+        .demotion
+        .filter(|it| matches!(it.final_wal, Some(FinalWal::Checkpoint { .. })));
     let released_at = clean.and_then(|it| it.released_at);
     released_at.is_some_and(|at| s.now.since(at) >= PROMOTION_TIMEOUT)
         && rewind::is_to_be_promoted(s, cluster)

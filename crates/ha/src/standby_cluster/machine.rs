@@ -63,8 +63,11 @@ impl Machine {
         let Some(demotion) = &self.memory.demotion else {
             return;
         };
-        let (Job::Stop { .. }, DemotionMode::DemoteCluster, Some(FinalWal { optime, .. })) =
-            (job, demotion.mode, demotion.final_wal)
+        let (
+            Job::Stop { .. },
+            DemotionMode::DemoteCluster,
+            Some(FinalWal::Checkpoint { optime, .. }),
+        ) = (job, demotion.mode, demotion.final_wal)
         else {
             return;
         };

@@ -1,7 +1,8 @@
 //! Passes the leader lock on after the stop of a switchover, so that no commit is lost in any replication mode.
 //!
-//! 1. The stopped leader keeps its lock until the successor reports the position of the shutdown checkpoint. If that takes too long, it
-//!    chooses another member that has it, unless the operator has named one. Otherwise it removes the request, and leads again.
+//! 1. The stopped leader keeps its lock until the successor reports the end of its WAL: the shutdown checkpoint, or the last record
+//!    before a crash. If that takes too long, it chooses another member that has it, unless the operator has named one. Otherwise it
+//!    removes the request, and leads again.
 //! 2. It writes the successor and that position into `/failover`, and then releases the lock. Patroni and earlier releases read this as
 //!    an operator's choice.
 //! 3. If the successor fails now, a member without that position leaves the lock to the former leader.
@@ -55,12 +56,12 @@ impl Handover {
             .filter(|_| is_graceful && !is_forced)
     }
 
-    /// Returns the next step of the lock holder, or `None` if it must lead again. `checkpoint` is `None` after an unclean stop.
+    /// Returns the next step of the lock holder, or `None` if it must lead again.
     pub(crate) fn decide(
         &self,
         s: &Situation<'_>,
         cluster: &Cluster,
-        checkpoint: Option<FinalWal>,
+        final_wal: Option<FinalWal>,
         why: &mut Reasons,
     ) -> RuleResult<Option<Step>> {
         let is_current =
@@ -70,24 +71,29 @@ impl Handover {
         };
         let successor = request.candidate.as_ref().unwrap_or(&self.successor);
         let release = Step::Store(StoreStep::ReleaseLeader {
-            optime: checkpoint.map(|it| it.optime),
+            optime: final_wal.and_then(FinalWal::optime),
         });
-        // After `primary_stop_timeout`, the rules of `/sync` still protect each synchronous commit.
-        let Some(position) = checkpoint
-            .map(FinalWal::end)
-            .or(s.sync_is_active(cluster).then_some(Lsn::ZERO))
-        else {
-            if let Some(hang) = hang::failover_limitation(s) {
-                why.record(
-                    Rule::DemotionRelease,
-                    format!("this member cannot lead again: {hang}"),
-                );
-                why.summary("released leader key voluntarily");
-                return Ok(Some(release));
-            }
+        let is_clean = matches!(final_wal, Some(FinalWal::Checkpoint { .. }));
+        // After an unclean stop, the rules of `/sync` still protect each synchronous commit.
+        let position = match is_clean || !s.sync_is_active(cluster) {
+            true => final_wal.map(FinalWal::end),
+            false => Some(Lsn::ZERO),
+        };
+        let fail = |reason: String, why: &mut Reasons| {
+            let Some(hang) = hang::failover_limitation(s).filter(|_| !is_clean) else {
+                return Ok(Some(give_up(s, request, &reason, why)));
+            };
+            why.record(
+                Rule::DemotionRelease,
+                format!("this member cannot lead again: {hang}"),
+            );
+            why.summary("released leader key voluntarily");
+            Ok(Some(release.clone()))
+        };
+        let Some(position) = position else {
             let text =
                 format!("PostgreSQL wrote no shutdown checkpoint, so {successor} may lack commits");
-            return Ok(Some(give_up(s, request, &text, why)));
+            return fail(text, why);
         };
         if request.handed_over_at == Some(position) {
             let rule = match self.stopped_at {
@@ -132,11 +138,14 @@ impl Handover {
             .stopped_at
             .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT)
         {
-            let text = format!("{successor} has not confirmed the shutdown checkpoint");
-            return Ok(Some(give_up(s, request, &text, why)));
+            let text = match is_clean {
+                true => format!("{successor} has not confirmed the shutdown checkpoint"),
+                false => format!("PostgreSQL has crashed, {successor} is missing its last WAL"),
+            };
+            return fail(text, why);
         }
         why.summary(format!(
-            "switchover: waiting until {successor} has the shutdown checkpoint"
+            "switchover: waiting until {successor} has the last WAL"
         ));
         Ok(Some(Step::WaitUntil(s.now + POLL_INTERVAL)))
     }

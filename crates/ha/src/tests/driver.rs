@@ -209,8 +209,8 @@ impl Driver {
             Job::Stop { .. } => {
                 self.die();
                 JobReport::Stopped {
-                    final_wal: Some(crate::FinalWal {
-                        checkpoint: Lsn(7),
+                    final_wal: Some(crate::FinalWal::Checkpoint {
+                        start: Lsn(7),
                         optime: Lsn(7),
                     }),
                 }

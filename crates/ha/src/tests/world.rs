@@ -326,8 +326,8 @@ pub(crate) fn held() -> Lease {
 
 /// Returns the last WAL of a primary whose successor needs `end`. The padding of a WAL switch precedes its checkpoint.
 pub(crate) fn final_wal(end: Lsn) -> FinalWal {
-    FinalWal {
-        checkpoint: Lsn(end.0 - 1),
+    FinalWal::Checkpoint {
+        start: Lsn(end.0 - 1),
         optime: Lsn(end.0 - 5),
     }
 }

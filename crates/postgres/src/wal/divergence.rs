@@ -307,14 +307,26 @@ impl Server {
         primary: &Conninfo,
         deadline: Instant,
     ) -> Result<Divergence, Error> {
+        let Some(end) = self.end_after_crash(deadline).await? else {
+            return Ok(Divergence::Undecided);
+        };
+        Ok(match self.compare(end, primary, deadline).await? {
+            Divergence::Same => Divergence::SameToEnd,
+            _ => Divergence::Undecided,
+        })
+    }
+
+    /// Returns where the WAL of a primary that has crashed ends, without a recovery. Its postmaster must have exited. Returns `None` if
+    /// the end is uncertain.
+    pub async fn end_after_crash(&self, deadline: Instant) -> Result<Option<LocalPosition>, Error> {
         // A backend that has outlived its postmaster may still write WAL.
         if self.kill_leftovers(deadline).await? > 0 {
-            return Ok(Divergence::Undecided);
+            return Ok(None);
         }
         let control = self.control_file(deadline).await?;
         let timeline = control.data.checkpoint_timeline;
         let Some(timeline) = timeline.filter(|_| control.data.state.is_a_primarys()) else {
-            return Ok(Divergence::Undecided);
+            return Ok(None);
         };
         // Only the end of the WAL matters, and gigabytes may lie before it.
         let pages = self.sample_wal(&control, deadline).await.into_iter();
@@ -325,13 +337,7 @@ impl Server {
         };
         let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
         let end = self.end_of_wal(start, limit).await?;
-        let is_same = end.is_reached
-            && end.position.timeline == timeline
-            && self.compare(end.position, primary, deadline).await? == Divergence::Same;
-        Ok(match is_same {
-            true => Divergence::SameToEnd,
-            false => Divergence::Undecided,
-        })
+        Ok((end.is_reached && end.position.timeline == timeline).then_some(end.position))
     }
 
     pub(crate) async fn compare(

@@ -246,7 +246,7 @@ impl Server {
         self.running.as_ref().is_some_and(|running| running.primary)
     }
 
-    fn has_crashed_as_primary(&self) -> bool {
+    pub(crate) fn has_crashed_as_primary(&self) -> bool {
         self.running.is_none() && self.disk.state == Some(ControlState::InProduction)
     }
 

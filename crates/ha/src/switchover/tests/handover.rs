@@ -9,7 +9,7 @@ use primacy_model::{
 use super::{CLEARED, HERE};
 use crate::leader::state::Demotion;
 use crate::tests::world::{NOW, World, final_wal, leader, system};
-use crate::{DemotionMode, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
+use crate::{DemotionMode, FinalWal, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
 
 const END: Lsn = Lsn(HERE + 800);
 
@@ -54,14 +54,14 @@ fn switchover_position_is_recorded_before_the_lock_is_released() {
     assert_eq!(
         world.step(),
         Step::Store(StoreStep::ReleaseLeader {
-            optime: Some(final_wal(END).optime)
+            optime: final_wal(END).optime()
         })
     );
 }
 
 #[test]
 fn the_leader_leads_again_if_its_successor_lacks_the_checkpoint() {
-    for position in [Some(HERE), Some(final_wal(END).checkpoint.0), None] {
+    for position in [Some(HERE), Some(END.0 - 1), None] {
         assert!(matches!(
             stopped(2, Some(END), position).step(),
             Step::WaitUntil(_)
@@ -114,6 +114,23 @@ fn only_a_synchronous_standby_or_a_failover_needs_no_checkpoint() {
     );
     assert_eq!(
         unclean().failover(None, Some("pg2")).step(),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+}
+
+#[test]
+fn switchover_position_after_a_crash_is_the_end_of_the_wal() {
+    let crashed = |position| {
+        stopped(3, None, Some(position))
+            .with(|w| w.memory.demotion.as_mut().unwrap().final_wal = Some(FinalWal::Crash(END)))
+    };
+    assert_eq!(written(crashed(END.0).step()).handed_over_at, Some(END));
+    assert_eq!(crashed(END.0 - 1).step(), CLEARED);
+    let synchronous = crashed(HERE).sync("pg1", &["pg2"]);
+    assert_eq!(written(synchronous.step()).candidate, Some("pg2".into()));
+    let hung = crashed(HERE).with(|w| w.server.probes.disk = Some(Duration::from_secs(9)));
+    assert_eq!(
+        hung.step(),
         Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
 }
