@@ -45,7 +45,7 @@ pub(crate) fn reason_to_skip_archive(s: &Situation<'_>, cluster: &Cluster) -> Op
     (is_optional && s.memory.start.failed_at.is_some()).then_some("PostgreSQL did not start")
 }
 
-/// Lets another member lead if the promotion of this one has failed repeatedly.
+/// Lets another member lead if the promotion of this one has failed repeatedly, or cannot begin.
 pub(crate) fn give_up(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -53,17 +53,23 @@ pub(crate) fn give_up(
 ) -> RuleResult<Option<Step>> {
     let attempts = s.memory.promotion.attempts;
     let is_pending = s.memory.role == Role::Promoted && s.server.process.is_alive();
-    if attempts < MAX_ATTEMPTS
+    // A standby with a full disk starts, and then fails each session. The promotion waits for the agent's session.
+    let fails_logins = s.server.probes.login.is_some() && s.wal().is_none() && !s.is_primary();
+    if attempts < MAX_ATTEMPTS && !fails_logins
         || is_pending
         || s.global.pause
         || !switchover::failover_is_possible(s, cluster, None, why)?
     {
         return Ok(None);
     }
+    let failure = match fails_logins {
+        true => "PostgreSQL fails each new session before its promotion".into(),
+        false => format!("the promotion has failed {attempts} times"),
+    };
     why.record_and_log(
         Rule::LeaderPromotionFailed,
         LogLevel::Error,
-        format!("the promotion has failed {attempts} times, so another member may try. PostgreSQL's log contains the reason"),
+        format!("{failure}, so another member may try. PostgreSQL's log contains the reason"),
     );
     why.summary("demoting self because the promotion has failed");
     Ok(Some(demote(s, DemotionMode::Immediate)))

@@ -471,7 +471,8 @@ rules! {
         remedy: "None.",
     }
     LeaderPromotionFailed = "leader.promotion-failed" {
-        condition: "A replica gives up the leader lock if its promotion has failed three times and another member can lead.",
+        condition: "A replica gives up the leader lock if another member can lead, and its promotion has failed three times, or its \
+                    server fails each new session with a system error.",
         reason: "The cause may be on this host only.",
         remedy: "Correct what PostgreSQL's log names.",
     }

@@ -146,6 +146,25 @@ fn start_without_archive_depends_on_where_the_wal_came_from() {
 }
 
 #[test]
+fn leader_promotion_failed_if_the_standby_fails_each_session() {
+    let failing = |role| {
+        exited(0, None)
+            .peers(&[("pg3", Some(POSITION.0))])
+            .with(|w| {
+                w.server.process = Process::Running(POSTMASTER);
+                w.server.readiness = Readiness::Accepting;
+                w.server.probes.login = Some(Duration::ZERO);
+                (w.memory.role, w.memory.state) = (role, State::Running);
+            })
+    };
+    let step = failing(Role::Replica).because(Rule::LeaderPromotionFailed);
+    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    for world in [failing(Role::Replica).silence(), failing(Role::Primary)] {
+        assert!(!matches!(world.step(), Step::StartJob(_)));
+    }
+}
+
+#[test]
 fn leader_promotion_failed_hands_over_if_another_member_can_lead() {
     let step = exited(3, None)
         .peers(&[("pg3", Some(POSITION.0))])
