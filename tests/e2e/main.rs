@@ -83,6 +83,7 @@ mod rewind;
 mod rolling;
 mod router;
 mod short_lease;
+mod sick_leader;
 mod silent_primary;
 mod sites;
 mod slots;
