@@ -154,7 +154,7 @@ impl Handover {
 fn give_up(s: &Situation<'_>, request: &FailoverRequest, reason: &str, why: &mut Reasons) -> Step {
     why.record(
         Rule::SwitchoverInvalid,
-        format!("{reason}, and {} leads again", s.me()),
+        format!("{reason}, and {} leads again if it can start", s.me()),
     );
     why.summary("the switchover has failed: leading again");
     Step::Store(match s.global.pause {
