@@ -16,10 +16,10 @@ const MARGIN_SECONDS: f64 = 2.0;
 const LATE_SECONDS: u64 = 70;
 /// Minimum number of outages for a verdict on the share of estimates. A complete round has more.
 const MIN_OUTAGES: usize = 8;
-/// Maximum share of the outages that `why` may call uncertain. SHARE
-const MAX_UNCERTAIN_PERCENT: usize = 80;
-/// Maximum share of the outages whose estimate may miss the margin. SHARE
-const MAX_ROUGH_PERCENT: usize = 30;
+/// Maximum share of the outages that `why` may call uncertain. It usually calls a fifth so, and a short run varies widely.
+const MAX_UNCERTAIN_PERCENT: usize = 60;
+/// Maximum share of the outages whose estimate may miss the margin. In most runs, none does.
+const MAX_ROUGH_PERCENT: usize = 25;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Explanations {
@@ -90,7 +90,9 @@ impl Explanations {
         cluster: &TestCluster,
         ledger: &Ledger,
         routed_commits: &[Instant],
+        patroni: Option<usize>,
     ) -> Result<Self> {
+        let patroni_port = patroni.map(|it| i32::from(cluster.agents[it].postgres_port));
         let (mut found, mut untruths) = (Explanations::default(), 0);
         for pair in ledger
             .acknowledged
@@ -109,7 +111,12 @@ impl Explanations {
             if answer.is_empty() && pair[0].port == pair[1].port {
                 continue;
             }
-            if !found.count(answer, outage)? {
+            // Patroni has no journal, so its changes are always estimates, and must not count in the shares.
+            let counts = match pair.iter().any(|it| Some(it.port) == patroni_port) {
+                true => &mut Explanations::default(),
+                false => &mut found,
+            };
+            if !counts.count(answer, outage)? {
                 untruths += 1;
                 log(&format!("that is wrong:\n{output}"));
             }
