@@ -16,7 +16,7 @@ const MARGIN_SECONDS: f64 = 2.0;
 const LATE_SECONDS: u64 = 70;
 /// Minimum number of outages for a verdict on the share of estimates. A complete round has more.
 const MIN_OUTAGES: usize = 8;
-/// Maximum share of the outages that `why` may call uncertain. It usually calls a fifth so, and a short run varies widely.
+/// Maximum share of the outages that `why` may call uncertain. It usually calls a sixth so, and a short run varies widely.
 const MAX_UNCERTAIN_PERCENT: usize = 60;
 /// Maximum share of the outages whose estimate may miss the margin. In most runs, none does.
 const MAX_ROUGH_PERCENT: usize = 25;
