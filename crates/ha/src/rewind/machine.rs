@@ -40,8 +40,8 @@ impl Machine {
             .cloned();
     }
 
-    /// Returns whether this former primary is on a timeline that `/history` ascribes to another member, and has no leader to compare with.
-    /// Both may have created a timeline of that number.
+    /// Returns whether this former primary has no leader to compare with, although another member has led since. Both may have created a
+    /// timeline of the same number. `/history` then names only the first of them, so the record of the last primary takes precedence.
     pub(crate) fn may_share_timeline_number(&self) -> bool {
         let own = self
             .server
@@ -52,6 +52,10 @@ impl Machine {
             .view
             .as_ref()
             .filter(|it| it.is_unlocked() && self.memory.divergence.former_primary);
+        let published = view.and_then(|view| crate::lost_wal::published(view, &self.server));
+        if let Some(last) = published.filter(|it| own.is_some_and(|own| own <= it.timeline)) {
+            return last.primary != self.local.name;
+        }
         let promotion = view.and_then(|view| {
             view.own_history()
                 .iter()
