@@ -226,6 +226,8 @@ impl World {
             .history
             .reach(mine.branch, mine.flushed, branch)?
             .min(end);
+        // A standby may follow a branch whose fork it has not reached.
+        let branch = self.history.branch_at(branch, had);
         let kept = self
             .history
             .contains(theirs.branch, theirs.flushed, branch, had);

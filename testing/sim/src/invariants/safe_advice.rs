@@ -23,7 +23,7 @@ fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
     let data = view.member(&World::name(node)).map(|it| &it.data);
     let published = data.and_then(|it| it.timeline.zip(it.xlog_location));
     let disk = &world.servers[node].disk;
-    published == runs(world, node).then(|| (world.history.timeline(disk.branch), Lsn(disk.flushed)))
+    published == runs(world, node).then(|| (world.reported_timeline(node), Lsn(disk.flushed)))
 }
 
 fn runs(world: &World, node: NodeId) -> bool {

@@ -96,9 +96,16 @@ impl World {
         seen
     }
 
+    /// Returns the timeline of the end of the WAL. A standby that follows a later timeline reports it only when it has reached the fork.
+    pub(crate) fn reported_timeline(&self, node: NodeId) -> primacy_model::Timeline {
+        let disk = &self.servers[node].disk;
+        let branch = self.history.branch_at(disk.branch, disk.flushed + 1);
+        self.history.timeline(branch)
+    }
+
     fn wal_status(&self, node: NodeId, running: &Running) -> WalStatus {
         let disk = &self.servers[node].disk;
-        let timeline = self.history.timeline(disk.branch);
+        let timeline = self.reported_timeline(node);
         let mut wal = WalStatus {
             server_version: 150_000,
             postmaster_start_time_text: format!("{:?}", running.since),
