@@ -195,7 +195,12 @@ fn check_followers(world: &mut World, mut takeover: Takeover) {
 
 /// Returns whether the member could respond in time from shortly before the seal until now.
 fn is_reachable(world: &World, seal: &Seal, member: NodeId) -> bool {
+    // An agent waits this long for a response that the store has lost, and answers no request to seal meanwhile.
+    let wait = AFTERMATH + world.seconds("retry_timeout", 10);
+    let awaits_store = faults::since(world, seal.at.saturating_sub(wait))
+        .any(|(_, what)| matches!(what, What::StoreLosesAnswers(_)));
     world.request_late_at + NOTICE_TIMEOUT < seal.at
+        && !awaits_store
         && faults_of(world, seal, member).all(|what| *what == What::BusyClients)
 }
 

@@ -95,6 +95,10 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
             faults::since(world, now.saturating_sub(AFTERMATH)).all(|(_, what)| what.is_harmless())
         }
     };
+    // An agent may end long after the request, if its server is slow to stop.
+    let leader = world.store.leader.as_ref();
+    let agent = leader.and_then(|it| world.nodes[it.value].agent.as_ref());
+    let calm = calm && agent.is_some_and(|it| it.since + AFTERMATH <= now);
     let why = match (paused, again, calm) {
         (true, ..) => "in a pause",
         (_, true, _) => "less than ttl after another takeover",
