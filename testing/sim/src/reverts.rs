@@ -16,13 +16,15 @@ pub(crate) struct Reverts {
 
 /// Acknowledged commits that a primary has lost before it had published their position. It may lead without them, but a standby that has
 /// them must keep them. The evidence for that ends when another member leads, or when the primary's agent restarts again.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Unpublished {
     pub(crate) writer: NodeId,
     /// The number of the first agent after the loss.
     pub(crate) agent: u64,
     pub(crate) branch: Branch,
     pub(crate) end: u64,
+    /// The standbys whose stream of this timeline `/status` shows. For the others, there is no evidence.
+    pub(crate) followers: Vec<NodeId>,
 }
 
 impl World {
@@ -79,11 +81,15 @@ impl World {
             .guaranteed
             .get(&before.branch)
             .filter(|_| is_writer);
+        let followers = (flushed.iter().flat_map(|it| &it.followers))
+            .filter(|(_, timeline)| **timeline == self.history.timeline(before.branch))
+            .filter_map(|(name, _)| Self::node_of(name));
         self.reverts.unpublished = acknowledged.map(|&end| Unpublished {
             writer: node,
             agent: self.nodes[node].agents + 1,
             branch: before.branch,
             end,
+            followers: followers.collect(),
         });
         self.guarantee_only(&known.into_iter().flatten().collect::<Vec<_>>());
     }

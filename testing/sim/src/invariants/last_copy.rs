@@ -34,12 +34,18 @@ pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
 }
 
 /// Returns an acknowledged commit that `node` has, and that `source` has written and lost.
-fn unpublished_commit(world: &World, node: NodeId, source: NodeId) -> Option<(Branch, u64)> {
-    let lost = world.reverts.unpublished?;
+fn unpublished_commit(world: &mut World, node: NodeId, source: NodeId) -> Option<(Branch, u64)> {
+    let lost = world.reverts.unpublished.clone()?;
     let has_evidence = lost.writer == source && world.nodes[source].agents == lost.agent;
-    world
+    let commit = world
         .given_up(node, source, (lost.branch, lost.end))
-        .filter(|_| has_evidence)
+        .filter(|_| has_evidence)?;
+    if !lost.followers.contains(&node) {
+        let why = "the primary lost its disk before it had published the standby's stream";
+        world.excused(Invariant::LastCopy, why);
+        return None;
+    }
+    Some(commit)
 }
 
 /// Checks the invariant when the data is used for a start, a comparison, or a race.
