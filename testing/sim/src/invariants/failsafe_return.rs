@@ -97,6 +97,10 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     let excuses = [
         (!undisturbed, "another fault, or a new agent"),
         (has_hung, "the server has hung"),
+        (
+            agent.machine.memory().start.since.is_some(),
+            "the server has not completed its start",
+        ),
         (is_too_late, "the bridge has reached its limit"),
         (others || is_deposed, "another member leads"),
     ];
