@@ -61,10 +61,13 @@ struct Options {
     /// Measure only write outages, this many for each fault; --faults for faults of the store. Needs root
     #[arg(long, default_value_t = 0)]
     outages: usize,
-    /// With --outages or --planned: only the rows whose names contain this text; may be repeated
+    /// With --slow: only every Nth cell, beginning with the Kth
+    #[arg(long, default_value = "1/1", value_name = "K/N")]
+    part: String,
+    /// With --outages, --planned, or --slow: only the rows whose names contain this text; may be repeated
     #[arg(long)]
     only: Vec<String>,
-    /// With --outages or --router: the runs of each row for Patroni, or 0 [default: --faults]
+    /// With --outages or --router: the runs of each row for Patroni, or 0 [default: --faults]. With --slow: 1 runs Patroni in each cell, and 0 in none
     #[arg(long)]
     patroni: Option<usize>,
     /// With --outages: how many clusters may exist at the same time, for rows that mostly wait
@@ -91,7 +94,7 @@ struct Options {
     /// Measure the loss of a zone beside that of a host instead, --faults times each, in a cluster of `init`. Needs root
     #[arg(long)]
     zones: bool,
-    /// Measure busy and slow clusters instead, --faults times each. Takes --only, --patroni, and --parallel. Needs root
+    /// Run the table of incidents instead. Takes --only, --part, --patroni, and --parallel. Needs root
     #[arg(long)]
     slow: bool,
     /// Measure how soon a second site gets WAL after a failover instead, --faults times. Needs root

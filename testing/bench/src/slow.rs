@@ -1,149 +1,131 @@
-//! Compares Primacy with Patroni on clusters whose parts are slow rather than dead. Each run has a new cluster under pgbench.
+//! The table of incidents: compares Primacy with Patroni on clusters that are sick, busy, or slow. Each run has a new cluster.
 
+mod cells;
+mod event;
 mod hardship;
 mod publisher;
+mod recovery;
 mod run;
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use primacy_testkit::Implementation;
 
+use self::cells::Cell;
+use self::event::Answer;
 use self::hardship::Hardship;
-use self::run::{Event, Figures};
+use self::run::Figures;
 use crate::Options;
 
-#[derive(Clone, Copy, PartialEq)]
-struct Row(&'static str, Hardship, Event);
+/// The outage up to which no operator would compare the products.
+const SHORT_OUTAGE: Duration = Duration::from_secs(5);
+/// The time by which our outage may exceed Patroni's.
+const OUTAGE_MARGIN: Duration = Duration::from_secs(2);
 
-const ROWS: [Row; 14] = [
-    Row(
-        "asynchronous, quiet, switchover",
-        Hardship::None,
-        Event::Switchover,
-    ),
-    Row(
-        "asynchronous, blocked standby, switchover",
-        Hardship::BlockedReplay,
-        Event::Switchover,
-    ),
-    Row(
-        "asynchronous, delayed standby, switchover",
-        Hardship::DelayedReplay,
-        Event::Switchover,
-    ),
-    Row(
-        "asynchronous, growing backlog, switchover",
-        Hardship::GrowingBacklog,
-        Event::Switchover,
-    ),
-    Row(
-        "subscriber, leader cut off for 8 s",
-        Hardship::Subscription,
-        Event::Cut(Duration::from_secs(8)),
-    ),
-    Row(
-        "replay lag, leader cut off for 5 s",
-        Hardship::ReplayLag,
-        Event::Cut(Duration::from_secs(5)),
-    ),
-    Row(
-        "replay lag, switchover",
-        Hardship::ReplayLag,
-        Event::Switchover,
-    ),
-    Row(
-        "third host lost, switchover",
-        Hardship::LostReplica,
-        Event::Switchover,
-    ),
-    Row(
-        "80 heavy queries on the primary's core",
-        Hardship::Overload,
-        Event::Check,
-    ),
-    Row(
-        "agent killed during a copy",
-        Hardship::SlowCopy,
-        Event::KillCopyingAgent,
-    ),
-    Row(
-        "slow disk on the primary, switchover",
-        Hardship::SlowPrimaryDisk,
-        Event::Switchover,
-    ),
-    Row(
-        "slow disk on the standby, switchover",
-        Hardship::SlowStandbyDisk,
-        Event::Switchover,
-    ),
-    Row(
-        "link of 2 MB/s, switchover",
-        Hardship::SlowLink,
-        Event::Switchover,
-    ),
-    Row(
-        "5 % packet loss, switchover",
-        Hardship::PacketLoss,
-        Event::Switchover,
-    ),
-];
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Verdict {
+    /// The outage was short, and needed no operator.
+    Short,
+    NoWorse,
+    /// Patroni was better only because it lost rows.
+    PaidWithRows,
+    Lost,
+    /// An answer was untrue, or synchronous mode lost a row.
+    Wrong,
+    NotCompared,
+    Failed,
+}
 
 pub(crate) async fn measure(options: &Options) -> Result<()> {
-    let is_selected =
-        |row: &Row| options.only.is_empty() || options.only.iter().any(|text| row.0.contains(text));
-    let runs = [
-        (Implementation::Primacy, options.faults),
-        (Implementation::Patroni, options.patroni_runs()),
-    ];
-    let jobs = ROWS
-        .into_iter()
-        .filter(is_selected)
-        .flat_map(|row| runs.map(|(implementation, count)| vec![(row, implementation); count]));
-    let (alone, light): (Vec<_>, Vec<_>) = jobs
-        .flatten()
-        .partition(|(row, _)| row.1 == Hardship::Overload);
-    ensure!(
-        alone.len() + light.len() > 0,
-        "--only and --faults select no run"
-    );
+    let is_selected = |cell: &Cell| {
+        let name = cell.to_string();
+        options.only.is_empty() || options.only.iter().any(|text| name.contains(text))
+    };
+    let (index, parts) = (options.part.split_once('/'))
+        .and_then(|(index, parts)| Some((index.parse::<usize>().ok()?, parts.parse().ok()?)))
+        .filter(|(index, parts)| (1..=*parts).contains(index))
+        .context("--part must look like 2/3")?;
+    let cells = Cell::all().into_iter().filter(is_selected);
+    let (alone, light): (Vec<_>, Vec<_>) =
+        (cells.skip(index - 1).step_by(parts)).partition(|it| it.hardship == Hardship::Overload);
+    ensure!(alone.len() + light.len() > 0, "--only selects no cell");
     println!(
-        "| situation | | write outage, s | event, s | forecast, s | lost rows | needless failovers or restarts | all stream again, s |\n\
-         |---|---|---:|---:|---:|---:|---:|---:|"
+        "| cell | | write outage, s | lost rows | operator | answer | event, s | forecast, s | needless failovers or restarts | all stream again, s |\n\
+         |---|---|---:|---:|---|---|---:|---:|---:|---:|"
     );
-    let mut failed = 0;
-    for (jobs, clusters) in [(light, options.parallel.max(1)), (alone, 1)] {
-        let perform = async |(Row(name, hardship, event), implementation)| {
-            let result = run::measure(&options.executable, implementation, hardship, event).await;
-            (format!("{name} | {implementation:?}"), result)
+    let mut verdicts = Vec::new();
+    for (cells, clusters) in [(light, options.parallel.max(1)), (alone, 1)] {
+        let judge = async |cell| {
+            let verdict = judge(options, cell).await;
+            let verdict = verdict.unwrap_or_else(|error| {
+                eprintln!("{cell}: {error:#}");
+                Verdict::Failed
+            });
+            (cell, verdict)
         };
-        let mut results = stream::iter(jobs).map(perform).buffered(clusters);
-        while let Some((name, result)) = results.next().await {
-            match result {
-                Ok(Figures {
-                    outage,
-                    duration,
-                    forecast,
-                    lost,
-                    needless,
-                    recovery,
-                }) => {
-                    let forecast = forecast.map(|it| it.to_string()).unwrap_or_default();
-                    let duration = duration.as_secs_f64();
-                    let (outage, recovery) = (outage.as_secs_f64(), recovery.as_secs_f64());
-                    println!(
-                        "| {name} | {outage:.2} | {duration:.2} | {forecast} | {lost} | {needless} | {recovery:.0} |"
-                    );
-                }
-                Err(error) => {
-                    eprintln!("{name}: {error:#}");
-                    println!("| {name} | failed | | | | | |");
-                    failed += 1;
-                }
-            }
-        }
+        let results = stream::iter(cells).map(judge).buffer_unordered(clusters);
+        verdicts.extend(results.collect::<Vec<_>>().await);
     }
-    ensure!(failed == 0, "{failed} runs have failed, see above");
+    summarize(&verdicts)
+}
+
+/// Runs a cell. A lost one counts only if it is lost twice.
+async fn judge(options: &Options, cell: Cell) -> Result<Verdict> {
+    match compare(options, cell).await? {
+        Verdict::Lost => compare(options, cell).await,
+        verdict => Ok(verdict),
+    }
+}
+
+async fn compare(options: &Options, cell: Cell) -> Result<Verdict> {
+    let run = async |implementation| {
+        let figures = run::measure(&options.executable, implementation, cell).await?;
+        println!("| {cell} | {implementation:?} | {figures} |");
+        anyhow::Ok(figures)
+    };
+    let ours = run(Implementation::Primacy).await?;
+    if ours.answer == Some(Answer::Untrue) || cell.is_synchronous && ours.lost > 0 {
+        return Ok(Verdict::Wrong);
+    }
+    let is_short = ours.outage <= SHORT_OUTAGE && !ours.needs_operator();
+    match options.patroni {
+        None | Some(0) if is_short => Ok(Verdict::Short),
+        Some(0) => Ok(Verdict::NotCompared),
+        _ => Ok(verdict(&ours, &run(Implementation::Patroni).await?)),
+    }
+}
+
+fn verdict(ours: &Figures, theirs: &Figures) -> Verdict {
+    // Without writes, the outage lasts until the benchmark ends the hardship.
+    let is_slower = theirs.has_resumed && ours.outage > theirs.outage + OUTAGE_MARGIN;
+    let is_worse = is_slower || ours.needs_operator() && !theirs.needs_operator();
+    match is_worse {
+        false => Verdict::NoWorse,
+        true if theirs.lost > ours.lost => Verdict::PaidWithRows,
+        true => Verdict::Lost,
+    }
+}
+
+fn summarize(verdicts: &[(Cell, Verdict)]) -> Result<()> {
+    let with = |verdict| verdicts.iter().filter(move |it| it.1 == verdict);
+    println!();
+    for verdict in [Verdict::Short, Verdict::NoWorse, Verdict::NotCompared] {
+        println!("{verdict:?}: {} cells", with(verdict).count());
+    }
+    for verdict in [
+        Verdict::PaidWithRows,
+        Verdict::Lost,
+        Verdict::Wrong,
+        Verdict::Failed,
+    ] {
+        with(verdict).for_each(|(cell, _)| println!("{verdict:?}: {cell}"));
+    }
+    let failed = with(Verdict::Wrong).chain(with(Verdict::Failed)).count();
+    ensure!(
+        failed == 0,
+        "{failed} cells were wrong or have failed, see above"
+    );
     Ok(())
 }

@@ -255,6 +255,20 @@ impl EtcdCluster {
         Ok(())
     }
 
+    /// Returns the whole seconds until the lease of this key expires.
+    pub async fn lease_left(&self, key: &str) -> Result<Duration> {
+        let port = self.members[self.leader().await?].client_port;
+        let post = async |path, body| {
+            let answer = http::request(port, "POST", path, Some(&body), RESPONSE_TIMEOUT).await?;
+            answer.json()
+        };
+        let range = json!({"key": BASE64_STANDARD.encode(key)});
+        let lease = json!({"ID": post("/v3beta/kv/range", range).await?["kvs"][0]["lease"]});
+        let answer = post("/v3beta/kv/lease/timetolive", lease).await?;
+        let seconds = answer["TTL"].as_str().unwrap_or_default().parse()?;
+        Ok(Duration::from_secs(seconds))
+    }
+
     /// Raises or ends the alarm with which etcd refuses writes at its quota.
     pub async fn set_full(&self, is_full: bool) -> Result<()> {
         let action = if is_full { "ACTIVATE" } else { "DEACTIVATE" };

@@ -1,5 +1,6 @@
-//! The ways in which a cluster is busy or slow.
+//! The ways in which a cluster is sick, busy, or slow.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -12,10 +13,14 @@ use tokio::process::{Child, Command};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{interval, sleep};
 
+use super::event::{await_renewal, lose_host};
+use super::recovery::SlowRecovery;
 use crate::busy;
 
 /// Bytes per second of slow replay, and of a slow link.
 const SLOW_RATE: u32 = 2_000_000;
+/// Bytes per second of a link to another site: 100 Mbit/s.
+const DISTANT_RATE: u32 = 12_500_000;
 /// Time between the beginning of a hardship and the event, in which the cluster must not fail over.
 const ENDURANCE_DELAY: Duration = Duration::from_secs(30);
 /// Time between a change and the event, in which an operator would hardly notice the change.
@@ -29,6 +34,16 @@ const HEAVY_QUERY: &str = "SELECT count(md5(i::text)) FROM (SELECT generate_seri
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Hardship {
     None,
+    CrashRecovery,
+    FullDisk,
+    /// All processes of the primary are frozen. Its agent runs.
+    Hang,
+    BulkLoad,
+    /// The primary archives its WAL, and has a slow link.
+    DistantArchiver,
+    LostStoreServer,
+    StandbyWithoutStore,
+    Maintenance,
     /// A query blocks the replay of one standby.
     BlockedReplay,
     DelayedReplay,
@@ -48,8 +63,8 @@ pub(super) enum Hardship {
 #[derive(Clone, Copy)]
 pub(super) struct Roles {
     pub(super) leader: usize,
-    /// In asynchronous mode, the first standby.
-    synchronous: usize,
+    /// The candidate. In asynchronous mode, it is the first standby.
+    pub(super) synchronous: usize,
     pub(super) replica: usize,
 }
 
@@ -74,6 +89,10 @@ pub(super) enum Burden {
     Queries(Child),
     Link(usize),
     Delay(usize),
+    Ballast(usize),
+    Frozen(BTreeSet<Pid>),
+    StoreServer,
+    Maintenance(Implementation),
     Session(JoinHandle<Result<()>>),
     All(Vec<Burden>),
     /// A task that runs until the pointer is dropped.
@@ -98,6 +117,18 @@ impl Burden {
             Burden::None => {}
             Burden::Delay(member) => delay_replay(cluster, member, "0").await?,
             Burden::Session(task) => task.abort(),
+            Burden::Ballast(member) => cluster.disks[member].free()?,
+            // A former primary that continued would acknowledge commits, which no product can prevent.
+            Burden::Frozen(pids) => {
+                let frozen = pids.iter().filter(|it| is_frozen(**it));
+                frozen.for_each(|it| processes::signal(*it, Signal::SIGKILL));
+            }
+            Burden::StoreServer => cluster.store.start_again().await?,
+            Burden::Maintenance(implementation) => {
+                cluster
+                    .control_by(implementation, &["resume", SCOPE])
+                    .await?;
+            }
             Burden::All(burdens) => {
                 for burden in burdens {
                     Box::pin(burden.end(cluster)).await?;
@@ -115,29 +146,96 @@ impl Burden {
 }
 
 impl Hardship {
-    pub(super) fn is_asynchronous(self) -> bool {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Hardship::None => "healthy",
+            Hardship::CrashRecovery => "crash recovery",
+            Hardship::FullDisk => "full disk",
+            Hardship::Hang => "hung primary",
+            Hardship::BulkLoad => "bulk load",
+            Hardship::DistantArchiver => "archive and 100 Mbit/s",
+            Hardship::LostStoreServer => "etcd server down",
+            Hardship::StandbyWithoutStore => "standby without etcd",
+            Hardship::Maintenance => "maintenance mode",
+            Hardship::BlockedReplay => "blocked standby",
+            Hardship::DelayedReplay => "delayed standby",
+            Hardship::GrowingBacklog => "growing backlog",
+            Hardship::Subscription => "subscriber",
+            Hardship::ReplayLag => "replay lag",
+            Hardship::LostReplica => "third host lost",
+            Hardship::Overload => "80 heavy queries on the primary's core",
+            Hardship::SlowCopy => "slow base backup",
+            Hardship::SlowPrimaryDisk => "slow disk on the primary",
+            Hardship::SlowStandbyDisk => "slow disk on the standby",
+            Hardship::SlowLink => "link of 2 MB/s",
+            Hardship::PacketLoss => "5 % packet loss",
+        }
+    }
+
+    /// Returns whether the primary stops accepting writes without any event.
+    pub(super) fn affects_primary(self) -> bool {
         matches!(
             self,
-            Hardship::None
-                | Hardship::BlockedReplay
-                | Hardship::DelayedReplay
-                | Hardship::GrowingBacklog
+            Hardship::CrashRecovery | Hardship::FullDisk | Hardship::Hang
         )
     }
 
     /// Returns when the event is due.
     pub(super) async fn begin(
         self,
-        cluster: &TestCluster,
+        cluster: &mut TestCluster,
         roles: Roles,
         implementation: Implementation,
     ) -> Result<Burden> {
+        if self == Hardship::LostReplica {
+            lose_host(cluster, roles.replica).await?;
+        }
         let (network, primary) = (
             cluster.network()?,
             cluster.agents[roles.leader].postgres_port,
         );
         let standby = &cluster.agents[roles.synchronous];
         let (burden, delay) = match self {
+            Hardship::CrashRecovery => (crash(cluster, roles.leader).await?, SHORT_DELAY),
+            Hardship::FullDisk => {
+                cluster.disks[roles.leader].fill()?;
+                let rows = "INSERT INTO ledger SELECT 0, generate_series(1, 10000)";
+                ensure!(
+                    sql::execute(primary, rows).await.is_err(),
+                    "the disk has space"
+                );
+                (Burden::Ballast(roles.leader), SHORT_DELAY)
+            }
+            Hardship::Hang => {
+                await_renewal(cluster).await?;
+                let pids = cluster.agents[roles.leader].node().server;
+                pids.iter()
+                    .for_each(|it| processes::signal(*it, Signal::SIGSTOP));
+                (Burden::Frozen(pids), SHORT_DELAY)
+            }
+            Hardship::BulkLoad => (
+                Burden::Session(tokio::spawn(bulk_load(primary))),
+                SHORT_DELAY,
+            ),
+            Hardship::DistantArchiver => {
+                network.limit_rate(roles.leader, Some(DISTANT_RATE))?;
+                (Burden::Link(roles.leader), SHORT_DELAY)
+            }
+            Hardship::LostStoreServer => {
+                let servers = cluster.store.servers()?;
+                servers.kill(servers.leader().await?)?;
+                (Burden::StoreServer, SHORT_DELAY)
+            }
+            Hardship::StandbyWithoutStore => {
+                network.cut_off(roles.synchronous, Some(&cluster.store.ports()))?;
+                (Burden::None, SHORT_DELAY)
+            }
+            Hardship::Maintenance => {
+                cluster
+                    .control_by(implementation, &["pause", SCOPE, "--wait"])
+                    .await?;
+                (Burden::Maintenance(implementation), Duration::ZERO)
+            }
             Hardship::BlockedReplay => {
                 let burden = block_replay(cluster, primary, standby.postgres_port).await?;
                 write_wal(primary, 10).await?;
@@ -163,7 +261,6 @@ impl Hardship {
                 (burden, SHORT_DELAY)
             }
             Hardship::LostReplica => {
-                network.cut_off(roles.replica, None)?;
                 write_wal(primary, 20).await?;
                 (Burden::None, Duration::ZERO)
             }
@@ -213,6 +310,25 @@ impl Hardship {
         sleep(delay).await;
         Ok(burden)
     }
+}
+
+/// Kills one backend, as the OOM killer does.
+async fn crash(cluster: &TestCluster, member: usize) -> Result<Burden> {
+    let session = sql::connect(cluster.agents[member].postgres_port, "victim").await?;
+    session.batch_execute("CHECKPOINT").await?;
+    session.batch_execute("CREATE TABLE to_recover ()").await?;
+    let pid = session
+        .query_one("SELECT pg_backend_pid()", &[])
+        .await?
+        .get(0);
+    let mut recovery = SlowRecovery::prepare(cluster, member)?;
+    processes::signal(Pid::from_raw(pid), Signal::SIGKILL);
+    Ok(Burden::repeat(move || recovery.turn()))
+}
+
+fn is_frozen(pid: Pid) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|it| it.contains("State:\tT"))
 }
 
 async fn write_wal(port: u16, megabytes: u32) -> Result<()> {

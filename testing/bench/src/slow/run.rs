@@ -1,155 +1,192 @@
 //! One run: a hardship begins, an event happens, and the hardship ends when clients write again.
 
+use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use futures_util::future::select_ok;
 use primacy_testkit::programs::CommandLine;
-use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{
-    Implementation, StoreKind, Target, TestCluster, Writer, patroni, wait_until,
-};
+use primacy_testkit::{Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::cells::Cell;
+use super::event::{Answer, Event, await_renewal};
 use super::hardship::{Hardship, Roles};
 use super::publisher::Publisher;
 use crate::busy;
 
 /// pgbench's scale. Its size matters only for the copy.
 const SCALE: u32 = 2;
-/// Time between the attempts of each client. It limits the precision.
+/// Time between the attempts of each client in a busy cell. It limits the precision.
 const WRITE_INTERVAL: Duration = Duration::from_millis(25);
-/// Maximum time without a commit: longer than the replay, and than `wal_sender_timeout`.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(150);
-/// Time after `check` in which its work could cost the lease.
-const CHECK_DELAY: Duration = Duration::from_secs(35);
-
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Event {
-    /// The leader loses its standbys and the store for this time.
-    Cut(Duration),
-    Switchover,
-    /// An operator looks at the cluster.
-    Check,
-    KillCopyingAgent,
-}
+/// The same in a quiet cell, so that more clusters can run at once.
+const QUIET_WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time without a commit, after which an operator ends the hardship. It is longer than the replay, than `wal_sender_timeout`,
+/// and than two crash recoveries.
+pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(100);
+/// Time after an event in which its effects begin.
+const EFFECT_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Figures {
+    /// The longest time without a commit, from the event on.
     pub(super) outage: Duration,
-    /// Time that the event took. A switchover ends when its command has returned, and the successor is the primary.
-    pub(super) duration: Duration,
-    /// The seconds that `check` has predicted just before the event.
-    pub(super) forecast: Option<u64>,
     pub(super) lost: usize,
-    pub(super) needless: u32,
-    /// Time from the end of the hardship until all members stream.
-    pub(super) recovery: Duration,
+    /// Clients could write again while the hardship lasted.
+    pub(super) has_resumed: bool,
+    pub(super) answer: Option<Answer>,
+    /// Time that the event took.
+    duration: Duration,
+    /// The seconds that `check` has predicted just before the event.
+    forecast: Option<u64>,
+    needless: u32,
+    /// Time from the end of the hardship until all members stream, if they do.
+    recovery: Option<Duration>,
+}
+
+impl Figures {
+    pub(super) fn needs_operator(&self) -> bool {
+        !self.has_resumed || self.recovery.is_none()
+    }
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let operator = match (self.has_resumed, self.recovery) {
+            (false, _) => "for writes",
+            (_, None) => "for a standby",
+            _ => "",
+        };
+        let text = |it: Option<String>| it.unwrap_or_default();
+        write!(
+            f,
+            "{:.2} | {} | {operator} | {} | {:.2} | {} | {} | {}",
+            self.outage.as_secs_f64(),
+            self.lost,
+            text(self.answer.map(|it| format!("{it:?}").to_lowercase())),
+            self.duration.as_secs_f64(),
+            text(self.forecast.map(|it| it.to_string())),
+            self.needless,
+            text(self.recovery.map(|it| it.as_secs().to_string())),
+        )
+    }
 }
 
 pub(super) async fn measure(
     executable: &Path,
     implementation: Implementation,
-    hardship: Hardship,
-    event: Event,
+    cell: Cell,
 ) -> Result<Figures> {
-    let mut cluster = start(executable, implementation, hardship).await?;
+    let Cell {
+        hardship, event, ..
+    } = cell;
+    let mut cluster = start(executable, implementation, cell).await?;
     let roles = Roles::of(&cluster).await?;
     let publisher = match hardship {
         Hardship::Subscription => Some(Publisher::feed(&cluster, roles.leader).await?),
         _ => None,
     };
-    let load = busy::load(&cluster)?;
-    let targets = (1..).zip(
-        cluster
-            .agents
-            .iter()
-            .map(|it| Target::Server(it.postgres_port)),
-    );
-    let writers = Vec::from_iter(
-        targets.map(|(number, it)| Writer::paced(number, it, WRITE_INTERVAL, WRITE_INTERVAL)),
-    );
-    wait_commit(&writers).await?;
+    let load = cell.is_busy.then(|| busy::load(&cluster)).transpose()?;
+    let writers = start_writers(&cluster, cell);
+    wait_commit(&writers, OUTAGE_TIMEOUT).await?;
     let postmaster = cluster.agents[roles.leader].postmaster_pid();
 
-    let burden = hardship.begin(&cluster, roles, implementation).await?;
+    let healthy_at = Instant::now();
+    let burden = hardship.begin(&mut cluster, roles, implementation).await?;
+    // The backlog would grow during `check`, and only for Primacy.
+    let has_forecast = cell.is_busy && hardship != Hardship::GrowingBacklog;
     let forecast = match implementation {
-        // The backlog would grow during `check`, and only for Primacy.
-        Implementation::Primacy if hardship != Hardship::GrowingBacklog => {
-            forecast(&cluster, event).await?
-        }
+        Implementation::Primacy if has_forecast => forecast(&cluster, event).await?,
         _ => None,
     };
+    if event == Event::LoseLeader {
+        await_renewal(&cluster).await?;
+    }
     let began = Instant::now();
-    match event {
-        Event::Cut(time) => {
-            let end = sleep(time);
-            cluster.network()?.cut_off(roles.leader, None)?;
-            end.await;
-            cluster.network()?.heal()?;
-        }
-        Event::Switchover => {
-            // Both implementations refuse if one request to the candidate is late. An operator then tries again.
-            let output = wait_until("a switchover", OUTAGE_TIMEOUT, async || {
-                let output = cluster
-                    .control_by(implementation, &["switchover", SCOPE, "--force"])
-                    .await?;
-                if output.contains("Switchover failed") {
-                    eprintln!("{implementation:?} has refused a switchover");
-                    bail!(output);
-                }
-                Ok(output)
-            })
-            .await?;
-            cluster
-                .wait_leader_other_than(roles.leader, OUTAGE_TIMEOUT)
-                .await
-                .context(output)?;
-        }
-        Event::Check => sleep(CHECK_DELAY).await,
-        Event::KillCopyingAgent => {
-            cluster.agents[roles.replica].sigkill().await?;
-            cluster.start_all()?;
-        }
+    let mut answer = event.perform(&mut cluster, roles, implementation).await?;
+    // Both products refuse if one request to the candidate is late. An operator then tries again.
+    while cell.is_busy && answer == Some(Answer::Refused) && began.elapsed() < OUTAGE_TIMEOUT {
+        answer = event.perform(&mut cluster, roles, implementation).await?;
     }
     let duration = began.elapsed();
-    wait_commit(&writers).await?;
+    sleep(EFFECT_DELAY).await;
+    let rest = OUTAGE_TIMEOUT
+        .saturating_sub(began.elapsed())
+        .max(EFFECT_DELAY);
+    let has_resumed = wait_commit(&writers, rest).await.is_ok();
     burden.end(&cluster).await?;
+    cluster.start_all()?;
 
     let ended = Instant::now();
-    let leader = cluster.wait_healthy().await?;
-    let recovery = ended.elapsed();
-    wait_commit(&writers).await?;
+    let may_heal = has_resumed || wait_commit(&writers, cluster.timing.ttl).await.is_ok();
+    let is_healthy = may_heal && cluster.wait_healthy().await.is_ok();
+    let recovery = is_healthy.then(|| ended.elapsed());
+    let is_writable = may_heal && wait_commit(&writers, cluster.timing.ttl).await.is_ok();
     drop(load);
     let ledger = TestCluster::collect(writers).await?;
-    let port = cluster.agents[leader].postgres_port;
-    let mut lost = ledger.missing(port).await?.len();
-    if let Some(publisher) = publisher {
-        lost += publisher.missing_rows(port).await?;
+    let mut lost = 0;
+    if is_writable {
+        let port = cluster.agents[cluster.leader().await?].postgres_port;
+        lost += ledger.missing(port).await?.len();
+        if let Some(publisher) = publisher {
+            lost += publisher.missing_rows(port).await?;
+        }
     }
     let timelines = || ledger.acknowledged.iter().map(|it| it.timeline);
     let promotions = timelines().max().unwrap_or(0) - timelines().min().unwrap_or(0);
     let has_stopped = cluster.agents[roles.leader].postmaster_pid() != postmaster;
-    cluster.pass();
+    let must_stop = event.stops_primary() || hardship.affects_primary();
+    let needs_logs = recovery.is_none() || answer == Some(Answer::Untrue);
+    if !needs_logs || implementation == Implementation::Patroni {
+        cluster.pass();
+    }
     Ok(Figures {
-        outage: ledger.longest_outage(),
+        outage: longest_outage(
+            &ledger,
+            if event == Event::None {
+                healthy_at
+            } else {
+                began
+            },
+            is_writable,
+        ),
+        lost,
+        has_resumed,
+        answer,
         duration,
         forecast,
-        lost,
-        needless: promotions
-            .max(has_stopped.into())
-            .saturating_sub((event == Event::Switchover).into()),
+        needless: (promotions.max(has_stopped.into())).saturating_sub(must_stop.into()),
         recovery,
     })
+}
+
+/// Starts a client for each member, which keeps trying to write there.
+fn start_writers(cluster: &TestCluster, cell: Cell) -> Vec<Writer> {
+    let interval = match cell.is_busy {
+        true => WRITE_INTERVAL,
+        false => QUIET_WRITE_INTERVAL,
+    };
+    let targets = (cluster.agents.iter()).map(|it| Target::Server(it.postgres_port));
+    let start = |(number, target)| Writer::paced(number, target, interval, interval);
+    (1..).zip(targets).map(start).collect()
+}
+
+fn longest_outage(ledger: &Ledger, since: Instant, has_ended: bool) -> Duration {
+    let commits = ledger.acknowledged.iter().map(|it| Instant::from(it.at));
+    let times = [since].into_iter().chain(commits.filter(|at| *at > since));
+    let times = Vec::from_iter(times.chain((!has_ended).then(Instant::now)));
+    let gaps = times.windows(2).map(|it| it[1] - it[0]);
+    gaps.max().unwrap_or_default()
 }
 
 /// Starts three members with Patroni's defaults. Under overload, Primacy has the store and the shorter timings of `init`.
 async fn start(
     executable: &Path,
     implementation: Implementation,
-    hardship: Hardship,
+    cell: Cell,
 ) -> Result<TestCluster> {
+    let hardship = cell.hardship;
     let is_primacy = implementation == Implementation::Primacy;
     let (mut builder, ttl, loop_wait, retry_timeout) =
         match is_primacy && hardship == Hardship::Overload {
@@ -168,21 +205,21 @@ async fn start(
                 10,
             ),
         };
-    if matches!(
-        hardship,
-        Hardship::SlowPrimaryDisk | Hardship::SlowStandbyDisk
-    ) {
-        builder = builder.ext4_disks(600);
-    }
-    if hardship == Hardship::BlockedReplay {
-        builder = builder.merge_dynamic(
-            "postgresql",
-            &json!({"parameters": {"max_standby_streaming_delay": -1}}),
-        );
-    }
+    builder = match hardship {
+        Hardship::SlowPrimaryDisk | Hardship::SlowStandbyDisk => builder.ext4_disks(600),
+        Hardship::FullDisk => builder.disks(300),
+        _ => builder,
+    };
+    let parameters = match hardship {
+        Hardship::BlockedReplay => json!({"max_standby_streaming_delay": -1}),
+        Hardship::DistantArchiver => json!({"archive_mode": "on", "archive_command": "/bin/true"}),
+        _ => json!({}),
+    };
+    let postgresql = json!({"parameters": parameters, "use_pg_rewind": cell.may_diverge()});
     let builder = builder
         .patroni(if is_primacy { &[] } else { &[0, 1, 2] })
-        .dynamic("synchronous_mode", json!(!hardship.is_asynchronous()))
+        .merge_dynamic("postgresql", &postgresql)
+        .dynamic("synchronous_mode", json!(cell.is_synchronous))
         .dynamic("ttl", json!(ttl))
         .dynamic("loop_wait", json!(loop_wait))
         .dynamic("retry_timeout", json!(retry_timeout))
@@ -206,8 +243,11 @@ async fn start(
     cluster.start_all()?;
     cluster.create_ledger(cluster.wait_healthy().await?).await?;
     let fast_failover = Instant::now() + cluster.timing.ttl;
-    busy::initialize(&cluster, SCALE).await?;
-    if is_primacy && cluster.synchronous {
+    if cell.is_busy {
+        busy::initialize(&cluster, SCALE).await?;
+    }
+    let loses_host = matches!(cell.event, Event::LoseLeader | Event::LoseStandby);
+    if is_primacy && cell.is_synchronous && (cell.is_busy || loses_host) {
         sleep_until(fast_failover).await;
     }
     Ok(cluster)
@@ -219,8 +259,8 @@ async fn forecast(cluster: &TestCluster, event: Event) -> Result<Option<u64>> {
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
     let seconds = match event {
         Event::Cut(_) => report["failover"]["seconds"].as_u64(),
-        Event::Switchover => report["failover"]["switchover_seconds"].as_u64(),
-        Event::Check | Event::KillCopyingAgent => return Ok(None),
+        Event::Switchover { .. } => report["failover"]["switchover_seconds"].as_u64(),
+        _ => return Ok(None),
     };
     if seconds.is_none() {
         eprintln!("check has no forecast: {}", report["failover"]);
@@ -228,12 +268,8 @@ async fn forecast(cluster: &TestCluster, event: Event) -> Result<Option<u64>> {
     Ok(seconds)
 }
 
-async fn wait_commit(writers: &[Writer]) -> Result<()> {
-    select_ok(
-        writers
-            .iter()
-            .map(|it| Box::pin(it.wait_progress(OUTAGE_TIMEOUT))),
-    )
-    .await
-    .map(drop)
+async fn wait_commit(writers: &[Writer], within: Duration) -> Result<()> {
+    select_ok(writers.iter().map(|it| Box::pin(it.wait_progress(within))))
+        .await
+        .map(drop)
 }
