@@ -219,7 +219,12 @@ impl Machine {
 
     /// Whether the responses of other members may still be used.
     pub(crate) fn answers_are_current(&self, now: Moment) -> bool {
-        let stale = now.since(self.read.received_at) > RACE_VIEW_LIMIT;
+        // The observation of a hung server alone takes longer than the limit. No other member can have led while the lease holds.
+        let limit = match self.lease.is_held(now) {
+            true => RACE_VIEW_LIMIT + self.observation_budget(),
+            false => RACE_VIEW_LIMIT,
+        };
+        let stale = now.since(self.read.received_at) > limit;
         self.pass == Pass::Asking && !(self.read.leader_changed || stale || self.passes.job_ended)
     }
 }

@@ -906,3 +906,30 @@ fn start_crash_recovery_is_followed_by_a_new_cluster_view() {
     };
     assert!(actions.iter().any(reads), "{actions:?}");
 }
+
+/// With the default `retry_timeout`, each observation of a hung server takes five seconds.
+#[test]
+fn a_slow_observation_does_not_outdate_the_reports_of_the_candidates() {
+    let mut driver = Driver::leading();
+    driver.peers = World::of("pg1")
+        .peers(&[("pg2", Some(u64::MAX / 2))])
+        .peers
+        .unwrap();
+    driver.server.wal = None;
+    driver.server.probes.connection = Some(driver.machine.global().primary_hang_timeout);
+    let actions = driver.step(Event::StoreChanged(StoreKey::Unknown));
+    let (observations, mut queue): (Vec<_>, Vec<_>) =
+        (actions.into_iter()).partition(|it| matches!(it, Action::Observe { .. }));
+    driver.finish(queue);
+    driver.now = driver.now + driver.machine.observation_budget();
+    queue = observations;
+    let is_stop = |it: &Action| matches!(it, Action::StartJob(Job::Stop { .. }));
+    while !driver.saw(is_stop) {
+        let event = driver.answer(&queue.remove(0));
+        queue.extend(event.into_iter().flat_map(|it| driver.step(it)));
+        let begins_again = queue
+            .iter()
+            .any(|it| matches!(it, Action::ReadCluster { .. }));
+        assert!(!begins_again || driver.saw(is_stop), "{queue:?}");
+    }
+}
