@@ -93,10 +93,11 @@ fn follow_upstream_is_the_leader_until_the_named_member_has_its_timeline() {
         it.tags = Tags::from_json(&json!({"nostream": true}));
     };
     assert_eq!(upstreams(from_archive), ["pg3", "pg3"]);
-    let unusable: [fn(&mut MemberData); 5] = [
+    let unusable: [fn(&mut MemberData); 6] = [
         |it| it.role = Some(Role::Primary),
         |it| it.role = Some(Role::Demoted),
         |it| it.state = Some(State::CreatingReplica),
+        |it| it.state = Some(State::Stopped),
         |it| it.withdrawn = Some("my WAL has diverged".into()),
         |it| (it.timeline, it.xlog_location) = (Some(Timeline(1)), Some(Lsn(101))),
     ];

@@ -43,13 +43,13 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
 /// Returns whether the member in `replicatefrom` passes on the leader's WAL. A deposed primary, or a standby that followed it, would make
 /// this member diverge.
 ///
-/// A stream begins only when that member streams on the leader's timeline itself. It then continues through a restart of either member,
-/// until a comparison with the leader disconnects it.
+/// A stream begins only when that member streams on the leader's timeline itself. It then continues through a restart of either server,
+/// until that member has stopped, or a comparison with the leader disconnects it.
 fn relays_leader(s: &Situation<'_>, cluster: &Cluster, member: &Member) -> bool {
     let data = &member.data;
     let position = data.xlog_location.unwrap_or_default();
     if data.role != Some(Role::Replica)
-        || data.state == Some(State::CreatingReplica)
+        || matches!(data.state, Some(State::CreatingReplica | State::Stopped))
         || data.withdrawn.is_some()
         || cluster
             .left_timeline_before(data.timeline, position)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use primacy_config::{ClusterType, GlobalConfig, PermanentSlot};
-use primacy_model::{Cluster, Lsn, Member, MemberName, SlotKind, slot_name};
+use primacy_model::{Cluster, Lsn, Member, MemberName, SlotKind, State, slot_name};
 
 use super::path;
 use crate::situation::Situation;
@@ -107,7 +107,8 @@ fn others<'a>(s: &Situation<'a>, cluster: &'a Cluster) -> impl Iterator<Item = &
 fn is_expected(s: &Situation<'_>, cluster: &Cluster, member: &Member) -> bool {
     let source = member.replicates_from();
     if cluster.is_led_by(s.me()) {
-        source.is_none_or(|name| *s.me() == *name || cluster.member(name).is_none())
+        let has_stopped = |it: &Member| it.data.state == Some(State::Stopped);
+        source.is_none_or(|name| *s.me() == *name || cluster.member(name).is_none_or(has_stopped))
     } else {
         source == Some(s.me().as_str()) && !cluster.is_led_by(&member.name)
     }
