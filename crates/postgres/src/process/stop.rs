@@ -309,28 +309,35 @@ impl Server {
         )
     }
 
-    /// Returns when the remaining processes make no progress. Their titles name the file that they archive or the WAL that they have sent.
+    /// Returns when the remaining processes make no progress. The title of a walsender names the WAL that it has sent, and the archiver's
+    /// queue shrinks.
     async fn until_stalled(&self, identity: PostmasterIdentity, policy: &StopPolicy) {
         // Each refused login is a process too. After a failed handover, writes would wait for the archiver's whole backlog.
-        let (timeout, kinds) = match policy.is_verified {
-            true => (HANDOVER_STALL_TIMEOUT, &["walsender"][..]),
-            false => (STALL_TIMEOUT, &["walsender", "archiver"][..]),
+        let timeout = match policy.is_verified {
+            true => HANDOVER_STALL_TIMEOUT,
+            false => STALL_TIMEOUT,
         };
         let titles = || -> Vec<String> {
             let children = postmaster::children(identity.pid, &self.settings());
             children.into_iter().map(|(_, title)| title).collect()
         };
-        let progress = || {
-            Vec::from_iter(
-                titles()
-                    .into_iter()
-                    .filter(|title| kinds.iter().any(|it| title.starts_with(it))),
-            )
+        let progress = async || {
+            let senders = titles()
+                .into_iter()
+                .filter(|it| it.starts_with("walsender"));
+            let queue = match policy.is_verified {
+                true => None,
+                false => self
+                    .count_unarchived_wal(Instant::now() + STEP_TIMEOUT)
+                    .await
+                    .ok(),
+            };
+            (Vec::from_iter(senders), queue)
         };
-        let (mut seen, mut since) = (progress(), Instant::now());
+        let (mut seen, mut since) = (progress().await, Instant::now());
         while since.elapsed() < timeout {
             sleep(PROGRESS_INTERVAL).await;
-            let current = progress();
+            let current = progress().await;
             if current != seen {
                 (seen, since) = (current, Instant::now());
             }
