@@ -64,7 +64,7 @@ impl Server {
         Ok(())
     }
 
-    async fn segment_size(&self, deadline: Instant) -> Result<u64, Error> {
+    pub(crate) async fn segment_size(&self, deadline: Instant) -> Result<u64, Error> {
         let sizes = self.control_file(deadline).await?.redo_and_segment_size();
         sizes.map(|(_, size)| size).ok_or_else(|| Error::BadFile {
             path: self.settings().data_dir.join("global/pg_control"),

@@ -146,7 +146,9 @@ impl Server {
                 .await?;
             let deadline = within(QUERIES_TIMEOUT);
             let history = client.history(identity.timeline, deadline).await?;
-            let misleads = self.misleads_rewind(&history, deadline).await?;
+            let misleads = self
+                .misleads_rewind(&history, identity.timeline, deadline)
+                .await?;
             Ok((!misleads).then_some((history, identity.timeline)))
         };
         let (history, timeline) = match identify.await {
@@ -165,12 +167,8 @@ impl Server {
         };
         let fetch_wal = || self.fetch_wal_for_rewind(&history, timeline, &until);
         let has_wal = fetch_wal().await.is_ok();
-        let earlier_fork = self.timeline_with_earlier_fork(
-            &source.conninfo,
-            &history,
-            timeline,
-            within(QUERIES_TIMEOUT),
-        );
+        let earlier_fork =
+            self.timeline_with_earlier_fork(&source.conninfo, &history, timeline, &until);
         match earlier_fork.await {
             Ok(Some(shared)) => {
                 return Ok(RewindOutcome::Failed(format!(

@@ -6,10 +6,11 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use primacy_model::{Lsn, Timeline};
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::fork::by_history;
@@ -45,6 +46,32 @@ impl Server {
         }
     }
 
+    /// Fetches the segment of this position in a source's history into a temporary directory, if there is a `restore_command`.
+    pub(crate) async fn fetch_segment_of_source(
+        &self,
+        history: &[HistoryLine],
+        timeline: Timeline,
+        position: Lsn,
+        until: &OperationLimit,
+    ) -> Result<Option<(TempDir, PathBuf)>, Error> {
+        let Some(command) = self.command_to_fetch(until).await else {
+            return Ok(None);
+        };
+        let control = self.control_file(until.deadline).await?;
+        let mut segments = self.segments(&control, until.deadline).await?;
+        segments.lineage = lineage(history, timeline);
+        let number = position.0 / segments.size;
+        self.download(&command, &segments, number, until)
+            .await
+            .map(Some)
+    }
+
+    async fn command_to_fetch(&self, until: &OperationLimit) -> Option<String> {
+        let configured = self.value_after_start("restore_command", until.deadline);
+        Some(self.restore_command(&configured.await.unwrap_or_default()))
+            .filter(|it| !it.is_empty())
+    }
+
     /// Extends `segments` back to the last checkpoint before `fork`, if there is a `restore_command`. After an error, `segments` includes
     /// the files that were fetched.
     pub(super) async fn fetch_removed_wal(
@@ -53,11 +80,9 @@ impl Server {
         fork: Lsn,
         until: &OperationLimit,
     ) -> Result<(), Error> {
-        let configured = self.value_after_start("restore_command", until.deadline);
-        let command = self.restore_command(&configured.await.unwrap_or_default());
-        if command.is_empty() {
+        let Some(command) = self.command_to_fetch(until).await else {
             return Ok(());
-        }
+        };
         // The checkpoint begins in a segment before this one.
         let mut searched = fork.0.div_ceil(segments.size).min(segments.last + 1);
         while searched > 0 {
@@ -91,28 +116,51 @@ impl Server {
         number: u64,
         until: &OperationLimit,
     ) -> Result<(), Error> {
+        let target = segments.path(number);
+        let existing = target.clone();
+        if self
+            .disk("looking for WAL", until.deadline, move || {
+                Ok(existing.exists())
+            })
+            .await?
+        {
+            return Ok(());
+        }
+        let (directory, fetched) = self.download(command, segments, number, until).await?;
+        let finish = move |data_dir: &Path| {
+            let result = install(&fetched, &target, data_file_mode(data_dir));
+            drop(directory);
+            result.map_err(Error::file("write", target))
+        };
+        self.in_data_dir("copying WAL from the archive", until.deadline, finish)
+            .await
+    }
+
+    /// Fetches a segment into a temporary directory, and returns both.
+    async fn download(
+        &self,
+        command: &str,
+        segments: &Segments,
+        number: u64,
+        until: &OperationLimit,
+    ) -> Result<(TempDir, PathBuf), Error> {
         let until = &OperationLimit {
             deadline: until.deadline.min(Instant::now() + FETCH_TIMEOUT),
             cancel: until.cancel.clone(),
         };
-        let (name, size, target) = (segments.name(number), segments.size, segments.path(number));
-        let existing = target.clone();
-        let prepare = move |data_dir: &Path| {
-            // A container may have no writable directory for temporary files.
-            let create = || {
-                tempfile::tempdir()
-                    .or_else(|error| data_dir.parent().map_or(Err(error), tempfile::tempdir_in))
-            };
-            let directory = (!existing.exists()).then(create).transpose();
-            directory.map_err(Error::file("create a directory in", std::env::temp_dir()))
+        let (name, size) = (segments.name(number), segments.size);
+        // A container may have no writable directory for temporary files.
+        let prepare = |data_dir: &Path| {
+            tempfile::tempdir()
+                .or_else(|error| data_dir.parent().map_or(Err(error), tempfile::tempdir_in))
+                .map_err(Error::file("create a directory in", std::env::temp_dir()))
         };
-        let prepared = self.in_data_dir("preparing a directory for WAL", until.deadline, prepare);
-        let Some(directory) = prepared.await? else {
-            return Ok(());
-        };
+        let directory = self
+            .in_data_dir("preparing a directory for WAL", until.deadline, prepare)
+            .await?;
         let data_dir = &self.settings().data_dir;
         run_restore_command(command, &name, data_dir, directory.path(), until).await?;
-        let finish = move |data_dir: &Path| {
+        let verify = move || {
             let fetched = directory.path().join(&name);
             let is_complete = fetched.metadata().is_ok_and(|it| it.len() == size);
             if !is_complete || !begins_at(&fetched, number * size) {
@@ -120,10 +168,9 @@ impl Server {
                     "restore_command has returned an incomplete or wrong file for {name}"
                 )));
             }
-            install(&fetched, &target, data_file_mode(data_dir))
-                .map_err(Error::file("write", target))
+            Ok((directory, fetched))
         };
-        self.in_data_dir("copying WAL from the archive", until.deadline, finish)
+        self.disk("reading WAL from the archive", until.deadline, verify)
             .await
     }
 }

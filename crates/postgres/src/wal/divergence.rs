@@ -14,6 +14,7 @@ use crate::sql::conninfo::Conninfo;
 use crate::sql::session::readiness;
 use crate::sql::walsender_client::WalsenderClient;
 use crate::wal::history::{HistoryLine, end_of, parse_history};
+use crate::wal::same_wal::OtherWal;
 use crate::{Error, Server};
 
 /// The timeline that initdb creates. It has no history file.
@@ -413,8 +414,8 @@ impl Server {
         let unflushed = local.timeline == theirs && local.lsn > identified.lsn;
         let same = match &session {
             Ok(session) => {
-                self.has_same_wal(local, session, local.timeline..=theirs, deadline)
-                    .await
+                let primary = OtherWal::Primary(session, local.timeline..=theirs);
+                self.has_same_wal(local, &primary, deadline).await
             }
             Err(error) => Err(Error::NotPossible(error.to_string())),
         };

@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
 use primacy_model::{Lsn, Timeline};
 use sha2::{Digest, Sha256};
@@ -20,32 +21,48 @@ use crate::{Error, Server};
 /// Maximum number of bytes compared before the position.
 const MAX_COMPARED_BYTES: u64 = 16 << 20;
 
+/// Where the primary's WAL is read.
+pub(crate) enum OtherWal<'a> {
+    /// In its `pg_wal`, on any of these timelines.
+    Primary(&'a Connection, RangeInclusive<Timeline>),
+    /// In a segment from its archive.
+    Fetched(&'a Path),
+}
+
 impl Server {
-    /// Compares the last WAL segment, up to the local position, with the primary's. The primary may have the segment on any of
-    /// `timelines`. Returns `None` if either server lacks the segment.
+    /// Compares the last WAL segment, up to the local position, with the primary's. Returns `None` if either server lacks the segment.
     ///
     /// The WAL of a stopped server may end before the position: pg_rewind copies WAL while the source keeps writing, and then requires
     /// recovery to reach the source's final position. In that case only the existing WAL is compared.
     pub(crate) async fn has_same_wal(
         &self,
         local: LocalPosition,
-        primary: &Connection,
-        timelines: RangeInclusive<Timeline>,
+        other: &OtherWal<'_>,
         deadline: Instant,
     ) -> Result<Option<bool>, Error> {
-        let size =
-            "SELECT pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_segment_size'))";
-        let size = primary.value(size, deadline).await?;
-        let size = size.and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+        let size = self.segment_size(deadline).await?;
         let mut end = local.lsn;
         loop {
             let Some(part) = Part::before(end, size) else {
                 return Ok(None);
             };
-            let Some(mine) = self.local_digest(part, local.timeline, deadline).await? else {
+            let path = self
+                .settings()
+                .data_dir
+                .join("pg_wal")
+                .join(part.file(local.timeline));
+            let Some(mine) = self.digest(part, path, deadline).await? else {
                 return Ok(None);
             };
-            let is_same = has_digest(primary, part, &timelines, &mine, deadline).await?;
+            let is_same = match other {
+                OtherWal::Primary(primary, timelines) => {
+                    has_digest(primary, part, timelines, &mine, deadline).await?
+                }
+                OtherWal::Fetched(path) => self
+                    .digest(part, path.into(), deadline)
+                    .await?
+                    .map(|it| it == mine),
+            };
             if is_same != Some(false) {
                 return Ok(is_same);
             }
@@ -66,18 +83,13 @@ impl Server {
         }
     }
 
-    /// SHA-256 of a part of the local WAL, in hexadecimal; `None` without the segment.
-    async fn local_digest(
+    /// SHA-256 of a part of a segment, in hexadecimal; `None` without the file.
+    async fn digest(
         &self,
         part: Part,
-        timeline: Timeline,
+        path: PathBuf,
         deadline: Instant,
     ) -> Result<Option<String>, Error> {
-        let path = self
-            .settings()
-            .data_dir
-            .join("pg_wal")
-            .join(part.file(timeline));
         self.disk("reading the last WAL segment", deadline, move || {
             let digest = |mut file: File| -> std::io::Result<String> {
                 file.seek(SeekFrom::Start(part.offset))?;

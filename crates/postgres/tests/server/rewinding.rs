@@ -251,6 +251,22 @@ server_test!(
             matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2")),
             "{outcome:?}"
         );
+
+        // The source has removed the segment of the fork, and only the archive has it.
+        let segment = one.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)");
+        let archive = scratch.path("archive");
+        std::fs::create_dir(&archive).unwrap();
+        let path = one.data_dir.join("pg_wal").join(&segment);
+        std::fs::rename(path, archive.join(&segment)).unwrap();
+        let settings = other.data_dir.join("postgresql.base.conf");
+        let text = std::fs::read_to_string(&settings).unwrap();
+        let command = format!("restore_command = 'cp {}/%f %p'", archive.display());
+        std::fs::write(settings, format!("{text}{command}\n")).unwrap();
+        let outcome = other.server.rewind(&source, until()).await.unwrap();
+        assert!(
+            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2")),
+            "{outcome:?}"
+        );
     }
 );
 
