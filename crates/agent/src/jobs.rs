@@ -246,8 +246,8 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 _ => stopping.await?,
             };
             if *reason == StopReason::Demotion(DemotionMode::Graceful) && final_wal.is_none() {
-                match server.end_after_crash(within(FINAL_WAL_TIMEOUT)).await {
-                    Ok(end) => final_wal = end.map(|it| FinalWal::Crash(it.lsn)),
+                match server.end_of_commits(within(FINAL_WAL_TIMEOUT)).await {
+                    Ok(end) => final_wal = end.map(FinalWal::Crash),
                     Err(error) => tracing::debug!("{}", chain(&error)),
                 }
             }

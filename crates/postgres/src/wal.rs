@@ -22,6 +22,8 @@ const SWITCH_RECORD_BYTES: u64 = 24;
 pub(crate) struct Record {
     lsn: Lsn,
     previous: Lsn,
+    /// The length without the headers of pages.
+    length: u64,
     resource_manager: String,
     description: String,
 }
@@ -60,14 +62,10 @@ impl Server {
         timeline: Timeline,
         deadline: Instant,
     ) -> Result<Option<Lsn>, Error> {
-        let (settings, mut last) = (self.settings(), None);
-        Run::new(settings.binary("pg_waldump"))
-            .arg("-p")
-            .arg(settings.data_dir.join("pg_wal"))
-            .args(["-r", "XLOG", "-t", &timeline.0.to_string()])
-            .args(["-s", &start.to_string(), "-e", &end.to_string()])
-            .c_locale()
-            .quiet()
+        let mut last = None;
+        (self
+            .pg_waldump(&["-r", "XLOG"], start, Some(end), timeline, deadline)
+            .await?)
             .on_stdout_line(|line| last = parse_record(line).or(last.take()))
             .output(&OperationLimit::deadline(deadline))
             .await?;
@@ -83,22 +81,10 @@ impl Server {
         timeline: Timeline,
         deadline: Instant,
     ) -> Result<Option<String>, Error> {
-        let settings = self.settings();
         // `-z` prints statistics instead of the many records.
-        let output = Run::new(settings.binary("pg_waldump"))
-            .arg("-p")
-            .arg(settings.data_dir.join("pg_wal"))
-            .args([
-                "-z",
-                "-t",
-                &timeline.0.to_string(),
-                "-s",
-                &start.to_string(),
-                "-e",
-                &end.to_string(),
-            ])
-            .c_locale()
-            .quiet()
+        let output = (self
+            .pg_waldump(&["-z"], start, Some(end), timeline, deadline)
+            .await?)
             .output(&OperationLimit::deadline(deadline))
             .await?;
         Ok((!output.status.success()).then_some(output.stderr))
@@ -152,26 +138,47 @@ impl Server {
         limit: u32,
         deadline: Instant,
     ) -> Result<(Vec<Record>, String), Error> {
-        let settings = self.settings();
-        let output = Run::new(settings.binary("pg_waldump"))
-            .arg("-p")
-            .arg(settings.data_dir.join("pg_wal"))
-            .args([
-                "-t",
-                &timeline.0.to_string(),
-                "-s",
-                &start.to_string(),
-                "-n",
-                &limit.to_string(),
-            ])
-            .c_locale()
-            .quiet()
+        let options = ["-n", &limit.to_string()];
+        let output = (self
+            .pg_waldump(&options, start, None, timeline, deadline)
+            .await?)
             .output(&OperationLimit::deadline(deadline))
             .await?;
         Ok((
             output.stdout.lines().filter_map(parse_record).collect(),
             output.stderr,
         ))
+    }
+
+    /// Prepares pg_waldump for the WAL from `start` to `end`, or else to the end of the next segment.
+    ///
+    /// The segments are named. Otherwise pg_waldump takes their size from the first file that it finds, which may still consist of zeros.
+    async fn pg_waldump<'a>(
+        &self,
+        options: &[&str],
+        start: Lsn,
+        end: Option<Lsn>,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Run<'a>, Error> {
+        let size = self.segment_size(deadline).await?;
+        let name = |lsn| format!("{:08X}{}", timeline.0, segment_name(lsn, size));
+        let next = name(Lsn(start.0 + size));
+        let last = match end {
+            Some(end) => name(start.max(Lsn(end.0.saturating_sub(1)))),
+            None if self.wal_files(deadline).await?.contains(&next) => next,
+            None => name(start),
+        };
+        let settings = self.settings();
+        Ok(Run::new(settings.binary("pg_waldump"))
+            .arg("-p")
+            .arg(settings.data_dir.join("pg_wal"))
+            .args(options)
+            .args(["-s", &start.to_string()])
+            .args(end.map(|it| format!("--end={it}")))
+            .args([name(start), last])
+            .c_locale()
+            .quiet())
     }
 }
 
@@ -204,6 +211,9 @@ pub(crate) fn parse_record(line: &str) -> Option<Record> {
         resource_manager: word(after("rmgr: ")?),
         lsn: parse_padded(&word(after(" lsn: ")?))?,
         previous: parse_padded(&word(after(" prev ")?))?,
+        length: word(after("(rec/tot): ")?.split_once('/')?.1.trim_start())
+            .parse()
+            .ok()?,
         description: after(" desc: ")?.to_owned(),
     })
 }
@@ -252,6 +262,7 @@ mod tests {
             (record.lsn, record.previous),
             (Lsn(0x300_0028), Lsn(0x200_0110))
         );
+        assert_eq!(record.length, 114);
         assert!(is_shutdown(&record));
         assert_eq!(parse_record("pg_waldump: fatal: no"), None);
     }

@@ -12,7 +12,7 @@ pub enum FinalWal {
         /// checkpoint, and this position omits the padding of up to a whole segment.
         optime: Lsn,
     },
-    /// The stop was unclean, and the last complete record in `pg_wal` ends here. Only the stop of a switchover looks for it.
+    /// The stop was unclean, and no commit in `pg_wal` ends after this position. Only the stop of a switchover looks for it.
     Crash(Lsn),
 }
 

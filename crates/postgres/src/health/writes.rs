@@ -76,19 +76,24 @@ impl Server {
         if self.last_postmaster().is_none() {
             return;
         }
-        let disks = async {
-            let turn = Arc::clone(&self.inner.writes.requested).lock_owned().await;
-            let (done, ended) = oneshot::channel::<()>();
-            let _ = self.spawn_disk_trial((), (turn, done));
-            let _ = ended.await;
-        };
         let transactions = async {
             let rows = self.query(&format!("SELECT {SIGNS}"), deadline).await;
             if let Some(signs) = rows.ok().and_then(|it| Signs::read(it.first()?, 0)) {
                 self.try_transactions(signs, deadline).await;
             }
         };
-        let _ = tokio::join!(timeout_at(deadline, disks), transactions);
+        tokio::join!(self.try_disks(deadline), transactions);
+    }
+
+    /// Repeats the trials of the disks now.
+    pub(crate) async fn try_disks(&self, deadline: Instant) {
+        let disks = async {
+            let turn = Arc::clone(&self.inner.writes.requested).lock_owned().await;
+            let (done, ended) = oneshot::channel::<()>();
+            let _ = self.spawn_disk_trial((), (turn, done));
+            let _ = ended.await;
+        };
+        let _ = timeout_at(deadline, disks).await;
     }
 
     pub(crate) fn forget_write_trials(&self) {

@@ -319,7 +319,23 @@ impl Server {
 
     /// Returns where the WAL of a primary that has crashed ends, without a recovery. Its postmaster must have exited. Returns `None` if
     /// the end is uncertain.
-    pub async fn end_after_crash(&self, deadline: Instant) -> Result<Option<LocalPosition>, Error> {
+    pub(super) async fn end_after_crash(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<LocalPosition>, Error> {
+        let Some((start, _)) = self.last_wal_after_crash(deadline).await? else {
+            return Ok(None);
+        };
+        let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
+        let end = self.end_of_wal(start, limit).await?;
+        Ok((end.is_reached && end.position.timeline == start.timeline).then_some(end.position))
+    }
+
+    /// Returns a position shortly before the end of the WAL of a primary that has crashed, and that of its last checkpoint.
+    pub(super) async fn last_wal_after_crash(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<(LocalPosition, Lsn)>, Error> {
         // A backend that has outlived its postmaster may still write WAL.
         if self.kill_leftovers(deadline).await? > 0 {
             return Ok(None);
@@ -336,9 +352,7 @@ impl Server {
             lsn: pages.flatten().fold(control.data.checkpoint_lsn, Lsn::max),
             in_recovery: true,
         };
-        let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
-        let end = self.end_of_wal(start, limit).await?;
-        Ok((end.is_reached && end.position.timeline == timeline).then_some(end.position))
+        Ok(Some((start, control.data.checkpoint_lsn)))
     }
 
     pub(crate) async fn compare(

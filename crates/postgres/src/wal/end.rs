@@ -1,14 +1,19 @@
-//! Finds the end of a standby's WAL in `pg_wal`, for a server that cannot be asked. The control file shows only what the standby has
-//! replayed and flushed, and the standby may have received more.
+//! Finds the end of the WAL in `pg_wal`, for a server that cannot be asked. The control file shows only what a standby has replayed and
+//! flushed, and only the last checkpoint of a primary that has crashed.
 
 use std::collections::BTreeSet;
 
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use super::{last_valid, segment_name};
+use super::{Record, last_valid, parse_record, segment_name};
 use crate::wal::divergence::LocalPosition;
-use crate::{Error, Server};
+use crate::{Error, OperationLimit, Server};
+
+/// The WAL before its last sample in which the last commit is searched. It covers the padding of a switch in a segment of 16 MB.
+const COMMIT_SEARCH_BYTES: u64 = 24 << 20;
+const PAGE_BYTES: u64 = 8192;
+const PAGE_HEADER_BYTES: u64 = 24;
 
 /// The position up to which a standby can replay without another server.
 #[derive(Clone, Copy, Debug)]
@@ -28,10 +33,7 @@ impl Server {
     ) -> Result<WalEnd, Error> {
         let unknown =
             |why: &str| Error::NotPossible(format!("the end of the local WAL is unknown: {why}"));
-        let control = self.control_file(deadline).await?;
-        let size = control.fields.get("Bytes per WAL segment");
-        let size = size.and_then(|size| size.parse::<u64>().ok().filter(|size| *size > 0));
-        let size = size.ok_or_else(|| unknown("the control file has no segment size"))?;
+        let size = self.segment_size(deadline).await?;
         let files = self.wal_files(deadline).await?;
         let timeline_of = |name: &String| u32::from_str_radix(name.get(..8)?, 16).ok();
         let segments = files.iter().filter(|name| name.len() == 24);
@@ -43,11 +45,7 @@ impl Server {
             let switch = history.and_then(|(lines, _)| Some(lines.last()?.switch_lsn));
             start = switch.ok_or_else(|| unknown("a history file is missing"))?;
         }
-        // pg_waldump would wait five seconds for a missing segment.
-        let mut limit = start;
-        while files.contains(&format!("{:08X}{}", timeline.0, segment_name(limit, size))) {
-            limit = Lsn((limit.0 / size + 1) * size);
-        }
+        let limit = end_of_files(&files, timeline, start, size);
         let (lsn, is_complete) = match limit == start {
             true => (start, true),
             false => match self.read_wal(start, limit, timeline, deadline).await? {
@@ -69,7 +67,40 @@ impl Server {
         })
     }
 
-    async fn wal_files(&self, deadline: Instant) -> Result<BTreeSet<String>, Error> {
+    /// Returns a position after which no commit ends in the WAL of a primary that has crashed. Its postmaster must have exited. Returns
+    /// `None` if that is uncertain.
+    ///
+    /// The crash also ends the walsenders, so standbys often lack the last records: those of failed transactions, or the switch to a new
+    /// segment with which a shutdown begins.
+    pub async fn end_of_commits(&self, deadline: Instant) -> Result<Option<Lsn>, Error> {
+        let Some((start, checkpoint)) = self.last_wal_after_crash(deadline).await? else {
+            return Ok(None);
+        };
+        let (size, timeline) = (self.segment_size(deadline).await?, start.timeline);
+        let start = checkpoint.max(Lsn(start.lsn.0.saturating_sub(COMMIT_SEARCH_BYTES)));
+        let limit = end_of_files(&self.wal_files(deadline).await?, timeline, start, size);
+        let mut end = (start == checkpoint).then_some(checkpoint);
+        let note = |line: &str| {
+            let is_commit = |it: &Record| !it.description.starts_with("ABORT ");
+            end = parse_record(line)
+                .filter(is_commit)
+                .map(|it| it.least_end())
+                .or(end);
+        };
+        let options = ["-r", "Transaction"];
+        let output = (self
+            .pg_waldump(&options, start, Some(limit), timeline, deadline)
+            .await?)
+            .on_stdout_line(note)
+            .output(&OperationLimit::deadline(deadline))
+            .await?;
+        match end.filter(|_| output.status.success() || last_valid(&output.stderr).is_some()) {
+            None => Ok(self.end_after_crash(deadline).await?.map(|it| it.lsn)),
+            end => Ok(end),
+        }
+    }
+
+    pub(super) async fn wal_files(&self, deadline: Instant) -> Result<BTreeSet<String>, Error> {
         self.in_data_dir("listing pg_wal", deadline, |data_dir| {
             let path = data_dir.join("pg_wal");
             let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
@@ -81,10 +112,27 @@ impl Server {
     }
 }
 
+impl Record {
+    /// Returns a position in the record's last page, and not beyond its end. A standby receives whole records, or whole pages.
+    fn least_end(&self) -> Lsn {
+        Lsn(self.lsn.0 + self.length + self.length / PAGE_BYTES * PAGE_HEADER_BYTES)
+    }
+}
+
+/// Returns where the files that follow `start` end.
+fn end_of_files(files: &BTreeSet<String>, timeline: Timeline, start: Lsn, size: u64) -> Lsn {
+    let mut limit = start;
+    while files.contains(&format!("{:08X}{}", timeline.0, segment_name(limit, size))) {
+        limit = Lsn((limit.0 / size + 1) * size);
+    }
+    limit
+}
+
 /// Returns the end of the WAL according to pg_waldump's error. Most errors name only the start of the last valid record. The byte after it
 /// compares with every record boundary as the end of that record does.
 fn end_by_error(start: Lsn, errors: &str) -> Option<Lsn> {
-    if errors.contains("could not find a valid record after") {
+    // The header of a segment that is not in use yet has no size.
+    if errors.contains("could not find a valid record after") || errors.contains("segment size") {
         return Some(start);
     }
     let names_end = errors.contains(": invalid record length at ");
