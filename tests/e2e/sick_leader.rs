@@ -1,7 +1,8 @@
 //! Switchovers in asynchronous mode from a leader that is not healthy, or over a slow link.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{ClusterBuilder, StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::settings::SCOPE;
+use primacy_testkit::{ClusterBuilder, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
 
 /// 100 Mbit/s. The padding of a WAL switch then takes more than a second.
@@ -103,4 +104,67 @@ async fn a_switchover_survives_an_unclean_stop_if_the_successor_has_all_wal() ->
     ensure!(std::fs::read(&hook)?.is_empty(), "the hook has not run");
     ensure!(cluster.wait_healthy().await? == new);
     cluster.finish(ledger).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_leaves_a_full_disk_as_root() -> Result<()> {
+    let parameters = json!({"parameters": {"archive_mode": "on", "archive_command": "/bin/true"}});
+    let builder = asynchronous().merge_dynamic("postgresql", &parameters);
+    let cluster = builder.disks(300).start().await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let new = cluster.others(old)[0];
+    cluster.disks[old].fill()?;
+
+    let output = change_to(&cluster, "switchover", new).await?;
+    ensure!(output.contains("Successfully"), "{output}");
+    let port = cluster.agents[new].postgres_port;
+    ensure!(sql::text(port, "SELECT pg_is_in_recovery()::text").await? == "false");
+    cluster.disks[old].free()?;
+    ensure!(cluster.wait_healthy().await? == new);
+    cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
+/// With Patroni's `retry_timeout`, each observation of the hung server takes five seconds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_primary_is_replaced() -> Result<()> {
+    let builder = asynchronous().dynamic("primary_hang_timeout", json!(4));
+    let cluster = builder.start().await?;
+    let old = cluster.leader().await?;
+    for pid in cluster.agents[old].node().server {
+        processes::signal(pid, Signal::SIGSTOP);
+    }
+    let new = cluster.wait_new_leader(old).await?;
+    ensure!(cluster.wait_healthy().await? == new);
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_finishes_if_it_is_cancelled_too_late() -> Result<()> {
+    let shared = primacy_testkit::Scratch::new()?;
+    let [began, may_end] = ["began", "may-end"].map(|it| shared.path().join(it));
+    let hook = format!(
+        "sh -c 'touch {}; until [ -e {} ]; do sleep 0.1; done'",
+        began.display(),
+        may_end.display()
+    );
+    let builder = asynchronous().postgresql("before_stop", json!(hook));
+    let cluster = builder.start().await?;
+    let (old, writer) = (cluster.leader().await?, cluster.writer().await?);
+    let new = cluster.others(old)[0];
+
+    let cancel = async {
+        wait_until("the hook", cluster.timing.failover(), async || {
+            Ok(began.metadata()?)
+        })
+        .await?;
+        let output = cluster.control(&["flush", SCOPE, "switchover"]).await?;
+        shared.account().write(&may_end, "")?;
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let (output, flushed) = tokio::try_join!(change_to(&cluster, "switchover", new), cancel)?;
+    ensure!(flushed.contains("cannot be cancelled now"), "{flushed}");
+    ensure!(output.contains("Successfully"), "{output}");
+    ensure!(cluster.wait_healthy().await? == new);
+    cluster.finish(TestCluster::collect([writer]).await?).await
 }

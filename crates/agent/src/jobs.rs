@@ -91,6 +91,7 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
             tracing::info!("the switchover is postponed: {error}");
             JobReport::StopPostponed
         }
+        Err(postgres::Error::Withdrawn) => JobReport::StopPostponed,
         Err(error) => JobReport::Failed(chain(&error)),
     }
 }
@@ -413,13 +414,15 @@ async fn stop(
         events: Some(sender),
     };
     let hold = context.drain.as_ref().map(PlannedDrain::hold);
-    let announcement = async {
+    // Nothing undoes `before_stop`, which may have disconnected the applications.
+    let may_end = context.server.settings().before_stop.is_none();
+    let preparation = async {
         if let Some(hold) = &hold {
             hold.drain(&context.lease).await;
         }
-        // Nothing undoes `before_stop`, which may have disconnected the applications. A failing lease needs its rest for the shutdown.
+        // A failing lease needs its rest for the shutdown.
         if context.is_optional
-            && context.server.settings().before_stop.is_none()
+            && may_end
             && matches!(
                 *context.lease.borrow(),
                 Lease::Held {
@@ -436,6 +439,13 @@ async fn stop(
                 .server
                 .await_successor(successors, Replay::MIN_BACKLOG, deadline)
                 .await?;
+        }
+        Ok::<_, postgres::Error>(())
+    };
+    let announcement = async {
+        match may_end {
+            true => context.stop_policy.unless_withdrawn(preparation).await??,
+            false => preparation.await?,
         }
         context.notify_coordinator(before).await;
         Ok(())

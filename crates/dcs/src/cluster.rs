@@ -543,7 +543,10 @@ pub(crate) fn assemble(base: &str, entries: impl IntoIterator<Item = Entry>) -> 
             Subject::Status if key == "status" => status = Some(Status::from_json(&text)),
             Subject::Status => optime = Some(Status::from_json(&text)),
             Subject::History => cluster.history = History::from_json(&text),
-            Subject::Failover => cluster.failover = FailoverRequest::parse(&text, version),
+            Subject::Failover => {
+                cluster.failover = FailoverRequest::parse(&text, version);
+                cluster.empty_failover = cluster.failover.is_none().then_some(version);
+            }
             Subject::Sync => cluster.sync = SyncState::from_json(&text, version),
             Subject::Failsafe => {
                 let members = failsafe(&text);

@@ -58,6 +58,8 @@ pub enum Step {
     Background(BackgroundStep),
     StartJob(Job),
     CancelJob,
+    /// End the running stop, unless PostgreSQL has been told to stop.
+    WithdrawStop,
     Exit(Exit),
 }
 

@@ -87,6 +87,7 @@ impl fmt::Display for Step {
             Step::WithdrawFromSync => f.write_str("ask to leave synchronous replication"),
             Step::StartJob(job) => write!(f, "start: {}", job.name()),
             Step::CancelJob => f.write_str("cancel the running job"),
+            Step::WithdrawStop => f.write_str("withdraw the stop"),
             Step::Exit(exit) => write!(f, "end the agent with code {}", exit.code),
         }
     }

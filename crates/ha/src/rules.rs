@@ -347,10 +347,16 @@ rules! {
         remedy: "Check why the member does not follow the leader: `primacy why MEMBER`.",
     }
     SwitchoverPosition = "switchover.position" {
-        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint, or all \
-                    WAL after an unclean stop. If the successor of a switchover lacks it, the former leader leads again.",
+        condition: "While a leader shuts down, a member is a candidate only once it has received the shutdown checkpoint, or the \
+                    last commit after an unclean stop. If the successor of a switchover lacks it, the former leader leads again.",
         reason: "A member that has it has all commits.",
         remedy: "Repair the member's replication, and repeat the switchover. `primacy failover` accepts the loss of commits.",
+    }
+    SwitchoverWithdrawn = "switchover.withdrawn" {
+        condition: "A switchover whose request is removed or replaced ends if PostgreSQL has not been told to stop. Otherwise the leader \
+                    writes the request again, and hands the lock over.",
+        reason: "After the stop, the handover is the fastest way to a primary.",
+        remedy: "If the switchover was not wanted, switch back.",
     }
     SwitchoverInvalid = "switchover.invalid" {
         condition: "The leader removes a switchover or failover request that cannot be carried out.",
@@ -384,7 +390,8 @@ rules! {
         remedy: "If the candidate does not take the lock, `primacy why` prints its reason.",
     }
     SwitchoverChosenUnavailable = "switchover.chosen-unavailable" {
-        condition: "If the chosen candidate cannot take over, all members race for the leader lock.",
+        condition: "If the chosen candidate cannot take over, or leaves the lock free for 5 s after a handover, all members race \
+                    for the leader lock.",
         reason: "The cluster must not stay without a primary.",
         remedy: "None. To move the leadership later, run `primacy switchover`.",
     }
@@ -394,7 +401,8 @@ rules! {
         remedy: "Repeat the request with a candidate.",
     }
     SwitchoverHandedOver = "switchover.handed-over" {
-        condition: "The former leader takes the lock back after a switchover only if no other member can lead.",
+        condition: "The former leader takes the lock back after a switchover only if no other member can lead, or none has taken \
+                    the lock for 10 s.",
         reason: "The operator wants the leadership to move, and the cluster must not stay without a primary.",
         remedy: "If the former leader leads again, the other rules of the same decision state why no other member could.",
     }
@@ -720,7 +728,8 @@ rules! {
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`). 0 turns this rule off.",
     }
     HangStuckStop = "hang.stuck-stop" {
-        condition: "A clean shutdown is given up if the postmaster does not respond for `primary_hang_timeout`.",
+        condition: "A clean shutdown is given up if the postmaster does not respond for `primary_hang_timeout`, or at once if an \
+                    operator has requested a failover.",
         reason: "The postmaster did not receive the request to stop.",
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`).",
     }

@@ -35,6 +35,8 @@ pub struct Cluster {
     pub status: Status,
     /// The `/failover` key when it requests something.
     pub failover: Option<FailoverRequest>,
+    /// The version of a `/failover` key that requests nothing.
+    pub empty_failover: Option<Version>,
     /// The `/sync` key; inactive when there is none.
     pub sync: SyncState,
     /// The `/history` key, `None` when missing or unreadable.

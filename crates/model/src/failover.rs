@@ -6,7 +6,7 @@ use jiff::{Timestamp, civil};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::{Cluster, Lsn, MemberName, Version, readable_size};
+use crate::{Cluster, Lsn, MemberName, State, Version, readable_size};
 
 /// The `/failover` key: an operator's request to change the leader. It is a switchover if it names a leader, else a manual failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,20 +59,33 @@ impl Cluster {
     /// Returns the leader if its running server does not respond. It begins no switchover meanwhile.
     pub fn hung_leader(&self) -> Option<&MemberName> {
         let leader = self.leader_member()?;
-        let is_running = leader.data.state == Some(crate::State::Running);
+        let is_running = leader.data.state == Some(State::Running);
         (is_running && !leader.data.hang.is_empty()).then_some(&leader.name)
     }
 
-    /// Returns the switchover that has not begun: it is scheduled, or waits for its candidate or for a hung server.
+    /// Returns whether a switchover may be withdrawn during the leader's checkpoint and drain. If that comes too late, the leader finishes
+    /// the handover. Earlier releases would lead again on a new timeline.
+    pub fn leader_withdraws_stops(&self) -> bool {
+        self.leader_member().is_some_and(|it| {
+            matches!(it.data.state, Some(State::Running | State::Stopping))
+                && it.data.is_of_release(0, 7)
+        })
+    }
+
+    /// Returns the switchover that may still be cancelled: it is scheduled, waits for its candidate or for a hung server, or its leader
+    /// prepares the stop.
     pub fn cancellable_switchover(&self) -> Option<&FailoverRequest> {
         let request = self.failover.as_ref();
-        let has_begun = self.leader_member().is_some_and(|it| {
-            it.data.awaits_candidates && it.data.state == Some(crate::State::Stopping)
-        });
+        let has_begun = self
+            .leader_member()
+            .is_some_and(|it| it.data.awaits_candidates && it.data.state == Some(State::Stopping));
         request.filter(|it| {
             it.scheduled_at.is_some() && !has_begun
                 || self.switchover_wait().is_some()
                 || it.is_switchover() && self.hung_leader().is_some()
+                || it.is_switchover()
+                    && it.handed_over_at.is_none()
+                    && self.leader_withdraws_stops()
         })
     }
 }
@@ -118,6 +131,8 @@ impl ScheduledAt {
 pub(crate) const NOTHING_REQUESTED: &str = "{}";
 
 impl FailoverRequest {
+    /// The response to a cancellation that has come after the signal to PostgreSQL.
+    pub const TOO_LATE: &str = "the switchover has begun, and cannot be cancelled now";
     /// The value that clears the key.
     pub const CLEARED: &str = NOTHING_REQUESTED;
 

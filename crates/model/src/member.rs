@@ -236,6 +236,13 @@ impl ConnUrl {
 }
 
 impl MemberData {
+    /// Returns whether the member runs this release of Primacy, or a later one.
+    pub fn is_of_release(&self, major: u32, minor: u32) -> bool {
+        let release = self.release.as_deref().unwrap_or_default();
+        let numbers = release.split('.').map_while(|it| it.parse::<u32>().ok());
+        numbers.ge([major, minor])
+    }
+
     /// Reads the key's value: JSON, or the bare URL of ancient versions. Anything else is empty data.
     pub fn from_json(text: &str) -> Self {
         match serde_json::from_str::<Value>(text) {

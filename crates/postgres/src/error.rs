@@ -59,6 +59,8 @@ pub enum Error {
     Cancelled { what: String },
     #[error("the next primary has not replayed the last WAL")]
     SuccessorLags,
+    #[error("the stop was withdrawn")]
+    Withdrawn,
     /// The postmaster exited while the agent waited for it.
     #[error("PostgreSQL exited: {detail}")]
     Exited {

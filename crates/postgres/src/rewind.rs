@@ -109,7 +109,7 @@ impl Server {
         let policy = StopPolicy {
             hang_timeout: STOP_HANG_TIMEOUT,
             successors: Successors::Itself,
-            is_verified: false,
+            ..StopPolicy::default()
         };
         tokio::select! {
             stopped = self.stop_announced(stop, &policy, async { Ok(()) }) => stopped.map(drop)?,

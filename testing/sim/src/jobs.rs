@@ -382,13 +382,12 @@ impl World {
             Duration::ZERO
         };
         self.later(run, delay, move |world| {
-            let is_optional = world
-                .machine(node)
-                .and_then(|it| it.job())
-                .is_some_and(|it| it.is_optional);
+            let job = world.machine(node).and_then(|it| it.job());
             // A long checkpoint stands for a bulk write, with which the candidate falls behind again.
-            if is_optional && delay > Duration::from_millis(1_700) && world.servers[node].writable()
-            {
+            let is_behind = job.is_some_and(|it| it.is_optional)
+                && delay > Duration::from_millis(1_700)
+                && world.servers[node].writable();
+            if is_behind || job.is_some_and(|it| it.is_withdrawn) {
                 world.clients.switchover = None;
                 return world.done(run, JobReport::StopPostponed);
             }

@@ -139,6 +139,9 @@ impl Store {
                 .failover
                 .as_ref()
                 .and_then(|failover| FailoverRequest::parse(&failover.value, failover.version)),
+            empty_failover: (self.failover.as_ref())
+                .filter(|it| it.value == FailoverRequest::CLEARED)
+                .map(|it| it.version),
             sync: self.sync.clone().unwrap_or_default(),
             history: self.history.clone(),
             failsafe: self.failsafe.clone(),

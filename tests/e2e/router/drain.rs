@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Agent, Router, Signal, StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{
+    Agent, Pid, Router, Signal, StoreKind, TestCluster, processes, sql, wait_until,
+};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -125,6 +127,35 @@ async fn long_transactions() -> Result<()> {
     switch_over(&cluster).await?;
     ensure!(last_drain(old).ok() == before, "it has drained");
     second.batch_execute("SELECT 1").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_can_be_cancelled_during_the_drain() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).dynamic("drain_timeout", json!(120));
+    let cluster = builder.start().await?;
+    let router = Router::start(&cluster).await?;
+    let leader = cluster.leader().await?;
+    let (agent, session) = (
+        &cluster.agents[leader],
+        sql::connect(router.port, "long").await?,
+    );
+    let postmaster = agent.postmaster_pid();
+    session.batch_execute("BEGIN; CREATE TABLE kept ()").await?;
+
+    let command = cluster
+        .control_command(&["switchover", SCOPE, "--force"])
+        .spawn()?;
+    wait_stopping(agent).await?;
+    let pid = command.id().context("the command has ended")?;
+    processes::signal(Pid::from_raw(pid.try_into()?), Signal::SIGINT);
+    let output = timeout(SOON, command.wait_with_output()).await??;
+    let errors = String::from_utf8(output.stderr)?;
+    ensure!(errors.contains("The switchover was cancelled"), "{errors}");
+
+    session.batch_execute("COMMIT").await?;
+    ensure!(cluster.wait_healthy().await? == leader && agent.postmaster_pid() == postmaster);
     cluster.pass();
     Ok(())
 }

@@ -7,7 +7,7 @@ use primacy_config::scalar::{python_str, truthy};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::{Expected, Outcome};
 use primacy_ha::{PeerReport, guards_switchovers};
-use primacy_model::{Cluster, FailoverRequest, Member, MemberName};
+use primacy_model::{Cluster, FailoverRequest, Member, MemberName, Role, State};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
@@ -19,6 +19,11 @@ use crate::request::Request;
 
 /// Time between two checks for the result of a request.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time for which the response waits for a promotion. That takes a fraction of a second, unless WAL must be replayed. Commands
+/// give a former leader 10 s to respond.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum time for a leader to publish that it has withdrawn its stop.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
 const BECAME_FAILOVER: &str = "Switchover failed: a failover has replaced the leader. `primacy why` shows whether commits were lost";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,7 +192,7 @@ impl SwitchoverRequest {
             && chosen.is_some_and(|member| member.data.may_be_chosen())
     }
 
-    /// Returns the response for this cluster view, or `None` while the request is in progress.
+    /// Returns the response for this cluster view, or `None` while the request is in progress. That includes the promotion, which may fail.
     pub(crate) fn outcome(&self, before: Option<&MemberName>, cluster: &Cluster) -> Option<Answer> {
         let done = self.action.done();
         let missed = |leader: &MemberName| match (&self.candidate, &self.site) {
@@ -199,7 +204,10 @@ impl SwitchoverRequest {
             }
             _ => None,
         };
+        // A scheduled request may have replaced this one.
+        let is_pending = (cluster.failover.as_ref()).is_some_and(|it| it.scheduled_at.is_none());
         match cluster.leader_name() {
+            _ if unpromoted_leader(before, cluster).is_some() => None,
             Some(leader) if before != Some(leader) => Some(Answer::text(
                 200,
                 match missed(leader) {
@@ -211,12 +219,29 @@ impl SwitchoverRequest {
                     None => format!("Successfully {done} over to \"{leader}\""),
                 },
             )),
-            leader if leader == before && cluster.failover.is_none() => {
+            // A leader that stops may still finish the handover.
+            leader if leader == before && !is_pending && !is_stopping(cluster) => {
                 Some(Answer::text(503, format!("{} failed", self.action.title())))
             }
             _ => None,
         }
     }
+}
+
+/// Returns the new holder of the lock until it has been promoted.
+fn unpromoted_leader<'a>(
+    before: Option<&MemberName>,
+    cluster: &'a Cluster,
+) -> Option<&'a MemberName> {
+    let role = cluster.leader_member().and_then(|it| it.data.role);
+    let is_promoted = matches!(role, Some(Role::Primary | Role::StandbyLeader));
+    cluster
+        .leader_name()
+        .filter(|it| before != Some(it) && !is_promoted)
+}
+
+fn is_stopping(cluster: &Cluster) -> bool {
+    cluster.leader_member().and_then(|it| it.data.state) == Some(State::Stopping)
 }
 
 /// Returns whether any member that responded can be promoted.
@@ -287,8 +312,8 @@ impl Api {
             && cluster.is_led_by(&before.name)
             && cluster.leader_member().is_some_and(guards_switchovers);
         let answer = self.poll(&request, &global, cluster.leader_name()).await;
-        if must_hand_over && answer.code() == 200 && self.published().handovers == before.handovers
-        {
+        let has_new_leader = matches!(answer.code(), 200 | 202);
+        if must_hand_over && has_new_leader && self.published().handovers == before.handovers {
             return Err(Answer::text(503, BECAME_FAILOVER));
         }
         Ok(answer)
@@ -306,6 +331,7 @@ impl Api {
             usual += primacy_ha::Drain::longest(global.drain_timeout);
         }
         let (began, mut limit) = (Instant::now(), usual);
+        let mut promoting_since = None;
         while began.elapsed() < limit {
             let deadline = began + limit;
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -317,6 +343,19 @@ impl Api {
                     }
                     if let Some(answer) = request.outcome(before, &cluster) {
                         return answer;
+                    }
+                    let Some(leader) = unpromoted_leader(before, &cluster) else {
+                        promoting_since = None;
+                        continue;
+                    };
+                    let since = *promoting_since.get_or_insert_with(Instant::now);
+                    if since.elapsed() >= PROMOTION_TIMEOUT
+                        || began.elapsed() + POLL_INTERVAL >= limit
+                    {
+                        let text = format!(
+                            "\"{leader}\" holds the leader lock, but accepts writes only after its promotion, which is still in progress"
+                        );
+                        return Answer::text(202, text);
                     }
                 }
                 Err(error) => {
@@ -331,6 +370,28 @@ impl Api {
         Answer::text(503, text)
     }
 
+    /// Returns whether the leader of `before` stops although its request has just been removed.
+    async fn is_too_late(&self, before: &Cluster) -> bool {
+        if !before.leader_withdraws_stops() {
+            return false;
+        }
+        let deadline = Instant::now() + WITHDRAWAL_TIMEOUT;
+        let mut is_too_late = false;
+        while Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Ok(cluster) = self.read_store(deadline).await else {
+                continue;
+            };
+            let state = cluster.leader_member().and_then(|it| it.data.state);
+            is_too_late =
+                cluster.leader_name() != before.leader_name() || state != Some(State::Running);
+            if !is_stopping(&cluster) {
+                break;
+            }
+        }
+        is_too_late
+    }
+
     pub(super) async fn delete_switchover(&self) -> Result<Answer, Answer> {
         let cluster = self.read_cluster().await?;
         let Some(request) = cluster.cancellable_switchover() else {
@@ -342,6 +403,9 @@ impl Api {
             .write_failover(FailoverRequest::CLEARED, expected, self.store_deadline())
             .await
         {
+            Ok(Outcome::Done(_)) if self.is_too_late(&cluster).await => {
+                Err(Answer::text(404, FailoverRequest::TOO_LATE))
+            }
             Ok(Outcome::Done(_)) => Ok(Answer::text(200, "scheduled switchover deleted")),
             Ok(Outcome::ConditionFailed) => Err(Answer::Page(ErrorPage::Conflict)),
             Err(error) => Err(Answer::Dropped(format!(

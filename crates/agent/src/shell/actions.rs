@@ -119,6 +119,7 @@ impl Shell {
             Action::Spawn { step, deadline } => self.spawn(step, clock::instant(deadline)),
             Action::StartJob(job) => self.start_job(job),
             Action::CancelJob => self.postgres.cancel_job.cancel(),
+            Action::WithdrawStop => self.postgres.withdraw_stop.cancel(),
             Action::KillNow => self.kill(),
             Action::SetFence(order) => self.guards.fencing.set(order, self.machine.global()),
             Action::PingWatchdog { timeout, until } => self.guards.watchdog.ping(timeout, until),
@@ -408,6 +409,7 @@ impl Shell {
         });
         StopPolicy {
             hang_timeout: global.primary_hang_timeout,
+            withdrawal: self.postgres.withdraw_stop.clone(),
             is_verified: self.machine.memory().handover.is_some()
                 && matches!(
                     job,
@@ -428,6 +430,7 @@ impl Shell {
 
     fn start_job(&mut self, job: Job) {
         self.postgres.cancel_job = CancellationToken::new();
+        self.postgres.withdraw_stop = CancellationToken::new();
         let (progress, mut news) = mpsc::unbounded_channel();
         let effective = self.configuration.effective();
         let bootstrap = effective.local.bootstrap.as_ref();

@@ -104,6 +104,7 @@ struct LocalServer {
     /// Whether a step is changing `synchronous_standby_names`. Until it ends, the machine remembers the previous value.
     is_changing_names: bool,
     cancel_job: CancellationToken,
+    withdraw_stop: CancellationToken,
     upgrader: Arc<Upgrader>,
     /// The channel for the programs of another major version.
     programs: mpsc::UnboundedSender<FoundPrograms>,
@@ -300,6 +301,7 @@ impl Shell {
                 },
                 is_changing_names: false,
                 cancel_job: CancellationToken::new(),
+                withdraw_stop: CancellationToken::new(),
                 upgrader: parts.upgrader,
                 programs,
                 found_programs,

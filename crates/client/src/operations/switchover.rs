@@ -3,10 +3,9 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use jiff::Timestamp;
 use primacy_ha::Rule;
-use primacy_model::{Cluster, Member, MemberName};
+use primacy_model::{Cluster, FailoverRequest, Member, MemberName};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -89,7 +88,7 @@ pub fn hang_advice(cluster: &Cluster, candidate: Option<&MemberName>) -> Option<
     ))
 }
 
-/// Requests the change, and reports why the leader waits. `cancel` ends only such a wait.
+/// Requests the change, and reports why the leader waits. `cancel` withdraws a switchover until PostgreSQL is told to stop.
 pub async fn request(
     remote: &Remote,
     target: &Target,
@@ -109,15 +108,28 @@ pub async fn request(
     let watch = async {
         let (mut cancel, mut is_cancelled) = (pin!(cancel), false);
         let (mut deadline, mut report_at) = (Instant::now() + timeout, Instant::now());
+        let mut is_withdrawn = false;
         while Instant::now() < deadline {
-            if !is_cancelled && cancel.as_mut().now_or_never().is_some() {
-                is_cancelled = true;
-                progress(
-                    "Cancelling the switchover. It continues if the primary has already begun to stop.",
-                );
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                () = cancel.as_mut(), if !is_cancelled => {
+                    is_cancelled = true;
+                    progress("Cancelling the switchover. It continues if the primary has already begun to stop.");
+                }
             }
-            sleep(POLL_INTERVAL).await;
             let current = remote.read(target).await.ok();
+            let is_cancellable = current
+                .as_ref()
+                .and_then(Cluster::cancellable_switchover)
+                .is_some();
+            if is_cancelled && is_cancellable && !is_withdrawn {
+                // The response to the first request shows the result.
+                let answer = remote
+                    .request(leader, Method::DELETE, "switchover", None)
+                    .await;
+                is_withdrawn =
+                    answer.is_ok_and(|it| it.status == 200 || it.body == FailoverRequest::TOO_LATE);
+            }
             let holder = current.as_ref().and_then(Cluster::leader_name);
             let is_lost = current
                 .as_ref()
@@ -149,12 +161,6 @@ pub async fn request(
             if Instant::now() >= report_at {
                 report_at = Instant::now() + REPORT_INTERVAL;
                 progress(&crate::escape::line(&format!("waiting: {wait}")));
-            }
-            if is_cancelled {
-                // The response to the first request shows the result.
-                let _ = remote
-                    .request(leader, Method::DELETE, "switchover", None)
-                    .await;
             }
         }
         Outcome::new(
@@ -242,11 +248,11 @@ async fn send(remote: &Remote, plan: &Plan, timeout: Duration) -> Outcome {
     answer
 }
 
-/// Returns the leader's confirmation, or why there is none.
+/// Returns the leader's confirmation that the lock has moved, or why there is none.
 pub fn confirmation(Outcome { status, text, .. }: Outcome) -> Result<String, String> {
     match status {
-        Status::Done => Ok(text),
+        Status::Done | Status::Requested => Ok(text),
         Status::Refused => Err(format!("the switchover has failed: {text}")),
-        _ => Err(format!("the result of the switchover is unknown: {text}")),
+        Status::Unknown => Err(format!("the result of the switchover is unknown: {text}")),
     }
 }

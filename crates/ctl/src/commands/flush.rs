@@ -135,6 +135,10 @@ async fn ask_members(
             Ok(answer) => {
                 let (line, last) = match answer.status {
                     200 => ("Success: scheduled switchover deleted".to_owned(), true),
+                    404 if answer.body == FailoverRequest::TOO_LATE => {
+                        context.fail_if_strict("the switchover continues");
+                        (format!("Failed: {}", answer.body), true)
+                    }
                     404 => ("Failed: no switchover is scheduled".to_owned(), true),
                     status => {
                         let body = &answer.body;

@@ -80,13 +80,15 @@ async fn run_line(
     let command = parsed.command.clone();
     let mut errors = crate::console::ErrorStream::of(&surroundings.console);
     let outcome = tokio::select! {
-        outcome = carry_out(program, &command, parsed, surroundings) => outcome,
+        // A command that handles Ctrl-C leaves the next one to this branch, which must have seen the first by then.
+        biased;
         () = interrupted(terminal_in_use) => {
             if !asking.load(Ordering::Relaxed) {
                 errors.write("\n");
             }
             Err(Failure::Aborted)
         }
+        outcome = carry_out(program, &command, parsed, surroundings) => outcome,
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -11,7 +11,7 @@ use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::server::final_wal::FinalWal;
 use crate::situation::Situation;
-use crate::switchover::handover::Handover;
+use crate::switchover::handover::{self, Handover};
 
 /// Time for which a former leader stays out of the race. The value is Patroni's, whose members notice a deleted key within a second.
 const HOLD_BACK: Duration = Duration::from_secs(2);
@@ -28,8 +28,8 @@ pub(crate) fn decide(
     }
     if demotion.mode.releases() && demotion.released_at.is_none() && cluster.is_led_by(s.me()) {
         // Without a lease, an earlier release may still take effect.
-        if let Some(handover) = Handover::of(s, cluster).filter(|_| s.lease != Lease::None) {
-            return handover.decide(s, cluster, demotion.final_wal, why);
+        if Handover::of(s, cluster).is_some() && s.lease != Lease::None {
+            return handover::decide(s, cluster, why);
         }
         why.record(
             Rule::DemotionRelease,

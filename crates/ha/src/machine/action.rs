@@ -124,6 +124,8 @@ pub enum Action {
     StartJob(Job),
     /// Cancel the job; still answer with [`Event::JobDone`].
     CancelJob,
+    /// End the running stop with [`crate::JobReport::StopPostponed`], unless PostgreSQL has been told to stop.
+    WithdrawStop,
     /// SIGKILL PostgreSQL's processes at once. The lease is about to end.
     KillNow,
     /// Set the time at which the fence process kills PostgreSQL.

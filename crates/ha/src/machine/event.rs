@@ -173,7 +173,7 @@ pub enum JobReport {
         /// Where the WAL ends, if that is known.
         final_wal: Option<FinalWal>,
     },
-    /// An optional stop has not signaled the server, because its successor has fallen behind, or is lost.
+    /// A stop has not signaled the server, because it was withdrawn, or because its successor has fallen behind or is lost.
     StopPostponed,
     /// The local WAL was compared with the leader's.
     Compared(Comparison),

@@ -279,6 +279,7 @@ impl Machine {
             is_optional,
             start_options,
             cancelling: false,
+            is_withdrawn: false,
             no_backends: false,
             final_wal: None,
             progress: None,
@@ -287,7 +288,10 @@ impl Machine {
     }
 
     pub(crate) fn job_done(&mut self, report: JobReport, now: Moment, actions: &mut Vec<Action>) {
-        let Some(JobInFlight { job, .. }) = self.job.take() else {
+        let Some(JobInFlight {
+            job, is_withdrawn, ..
+        }) = self.job.take()
+        else {
             return;
         };
         self.passes.rerun_requested = true;
@@ -380,7 +384,9 @@ impl Machine {
                 }
                 _ => self.retry_later(now),
             },
-            Job::Stop { .. } if report == JobReport::StopPostponed => self.stop_postponed(),
+            Job::Stop { .. } if report == JobReport::StopPostponed => {
+                self.stop_postponed(is_withdrawn)
+            }
             Job::Stop { reason, .. } => {
                 self.stopped(reason, report, now, actions);
                 self.report_last_position(&job, actions);
@@ -468,7 +474,7 @@ impl Machine {
     }
 
     /// Continues as the primary, unless the loss of the lease has begun another demotion meanwhile.
-    fn stop_postponed(&mut self) {
+    fn stop_postponed(&mut self, is_withdrawn: bool) {
         let memory = &mut self.memory;
         if memory
             .demotion
@@ -478,7 +484,8 @@ impl Machine {
             memory.state = State::Running;
         }
         memory.catch_up = None;
-        if let Some(request) = self.view.as_ref().and_then(|it| it.failover.as_ref()) {
+        let request = self.view.as_ref().and_then(|it| it.failover.as_ref());
+        if let Some(request) = request.filter(|_| !is_withdrawn) {
             memory.postponements = Some(Postponements {
                 request: request.version,
                 count: Postponements::of(memory, request) + 1,

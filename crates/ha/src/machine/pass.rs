@@ -373,6 +373,13 @@ impl Machine {
                 }
                 self.end_pass(now, wall, actions);
             }
+            Step::WithdrawStop => {
+                if let Some(job) = &mut self.job {
+                    job.is_withdrawn = true;
+                    actions.push(Action::WithdrawStop);
+                }
+                self.end_pass(now, wall, actions);
+            }
             Step::Background(step) => {
                 let timeout = if step == BackgroundStep::Checkpoint {
                     self.memory.promotion.checkpoint_running = true;

@@ -269,6 +269,7 @@ impl Machine {
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),
             JobReport::PrePromoteFailed => "pre_promote forbade it".into(),
+            JobReport::StopPostponed if job.is_withdrawn => "withdrawn".into(),
             JobReport::StopPostponed => "postponed, because the candidate is behind again".into(),
             JobReport::Cancelled => "cancelled".into(),
             JobReport::RewindFailed(reason)

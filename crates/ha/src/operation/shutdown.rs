@@ -27,6 +27,15 @@ pub(crate) fn decide(
     if let Some(code) = shutdown.leave_server {
         return end(code, "PostgreSQL is left as it is");
     }
+    let cluster = match s.store {
+        StoreView::Seen(cluster) => Some(cluster),
+        StoreView::Unreachable => None,
+    };
+    if let Some(cluster) = cluster
+        && let Some(step) = switchover::handover::decide(s, cluster, why)?
+    {
+        return Ok(step);
+    }
     if s.global.pause && s.job.is_none() {
         why.record(
             Rule::PauseShutdown,
@@ -34,10 +43,6 @@ pub(crate) fn decide(
         );
         return end(0, "paused: PostgreSQL keeps running");
     }
-    let cluster = match s.store {
-        StoreView::Seen(cluster) => Some(cluster),
-        StoreView::Unreachable => None,
-    };
     if let Some(job) = s.job {
         if let Job::Stop {
             reason: StopReason::Shutdown,

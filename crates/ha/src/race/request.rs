@@ -50,6 +50,15 @@ pub(super) fn manual_failover(
             if member.is_none() && s.is_primary() {
                 return Ok(None);
             }
+            if request.leader.as_ref() == Some(s.me()) && handover::is_unclaimed(s, request) {
+                why.record(
+                    Rule::SwitchoverHandedOver,
+                    format!(
+                        "paused, and {candidate} has not taken the lock that I released for it"
+                    ),
+                );
+                return Ok(Some(true));
+            }
             why.record(
                 Rule::SwitchoverOtherChosen,
                 format!("paused, and an operator chose {candidate}"),
@@ -93,6 +102,7 @@ pub(super) fn manual_failover(
                 && able(peer)
                 && may_win(s, cluster, request, candidate)
                 && !behind(peer)
+                && !handover::is_unclaimed(s, request)
             {
                 why.record(
                     Rule::SwitchoverOtherChosen,
@@ -113,7 +123,9 @@ pub(super) fn manual_failover(
         return Ok(Some(false));
     }
     if request.leader.as_ref() == Some(s.me()) {
-        if switchover::has_substitute(s, cluster, request, why)? {
+        if !handover::is_unclaimed_by_all(s, request)
+            && switchover::has_substitute(s, cluster, request, why)?
+        {
             why.record(
                 Rule::SwitchoverHandedOver,
                 "I released the lock for a switchover, and another member can take it",
@@ -209,15 +221,15 @@ pub(super) fn drop_abandoned(
     Some(Step::Store(StoreStep::ClearFailover(request.version)))
 }
 
-/// Returns the winner's update of `/failover`. In pause, the candidate stays in the request until it is the primary.
+/// Returns the winner's update of `/failover`. In pause, the request names the winner until it is the primary.
 pub(super) fn failover_after_winning(
     s: &Situation<'_>,
     cluster: &Cluster,
 ) -> Option<(Version, String)> {
     let request = cluster.failover.as_ref()?;
     let text = match (&request.leader, &request.candidate) {
-        (_, Some(candidate)) if s.global.pause && !s.is_primary() => {
-            FailoverRequest::to_json(None, Some(candidate), None, None)
+        (_, Some(_)) if s.global.pause && !s.is_primary() => {
+            FailoverRequest::to_json(None, Some(s.me()), None, None)
         }
         _ => FailoverRequest::CLEARED.to_owned(),
     };

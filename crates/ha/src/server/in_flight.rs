@@ -12,7 +12,7 @@ use crate::operation::state::PendingOperation;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::switchover::handover::Handover;
+use crate::switchover::handover::{self, Handover};
 use crate::{follow, switchover};
 
 /// Maximum time to wait for a standby that starts without the upstream that it should have. Most starts take a tenth of it.
@@ -36,17 +36,11 @@ pub(crate) fn decide(
     }
     let owner = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
 
-    let handover = Handover::of(s, cluster);
-    if let Some(handover) = handover
-        && owner
-        && job.final_wal.is_some()
-        && hang::stop_is_stuck(s).is_none()
-        && let Some(step) = handover.decide(s, cluster, job.final_wal, why)?
-    {
+    if let Some(step) = handover::decide(s, cluster, why)? {
         return Ok(step);
     }
 
-    if handover.is_none()
+    if Handover::of(s, cluster).is_none()
         && let Job::Stop {
             reason: StopReason::Demotion(mode),
             ..
@@ -77,7 +71,7 @@ pub(crate) fn decide(
         ..
     } = &job.job
         && owner
-        && let Some(problem) = hang::stop_is_stuck(s)
+        && let Some(problem) = hang::stop_is_stuck(s, cluster)
     {
         // After the cancellation, the normal rules for a hang apply.
         why.record(Rule::HangStuckStop, problem);

@@ -18,6 +18,8 @@ pub struct JobInFlight {
     pub start_options: StartOptions,
     /// Cancellation was requested.
     pub cancelling: bool,
+    /// During the stop of a switchover: its request is gone.
+    pub is_withdrawn: bool,
     /// During a stop: no client backend is left that could acknowledge a commit.
     pub no_backends: bool,
     /// During a stop: the position of the shutdown checkpoint, while the postmaster is still running.

@@ -1,11 +1,14 @@
 //! Passes the leader lock on after the stop of a switchover, so that no commit is lost in any replication mode.
 //!
-//! 1. The stopped leader keeps its lock until the successor reports the end of its WAL: the shutdown checkpoint, or the last record
+//! 1. The stopped leader keeps its lock until the successor reports the end of its WAL: the shutdown checkpoint, or the last commit
 //!    before a crash. If that takes too long, it chooses another member that has it, unless the operator has named one. Otherwise it
 //!    removes the request, and leads again.
 //! 2. It writes the successor and that position into `/failover`, and then releases the lock. Patroni and earlier releases read this as
 //!    an operator's choice.
 //! 3. If the successor fails now, a member without that position leaves the lock to the former leader.
+//!
+//! A request can be withdrawn until PostgreSQL gets its signal. After that, the leader takes these steps whatever happens to the request,
+//! to maintenance mode, or to its own service. Only a request for a failover replaces them.
 //!
 //! A free lock beside a request without the position shows that the leader was lost. The request is then dropped, and a failover follows.
 
@@ -16,6 +19,7 @@ use primacy_model::{Cluster, FailoverRequest, Lsn, Member, MemberName, State};
 use super::candidates::possible_for;
 use super::{lies_ahead, successor};
 use crate::decision::{DemotionMode, Step, StoreStep};
+use crate::lease::state::Lease;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::server::final_wal::FinalWal;
@@ -30,6 +34,8 @@ const LAST_WAL_TIMEOUT: Duration = Duration::from_secs(3);
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time for a former leader to start after a clean shutdown, while no member leads.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for the successor to take the free lock, before others may. It needs a few requests to the store.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two requests for the successor's position.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -56,20 +62,14 @@ impl Handover {
             .filter(|_| is_graceful && !is_forced)
     }
 
-    /// Returns the next step of the lock holder, or `None` if it must lead again.
-    pub(crate) fn decide(
+    /// Returns the next step after the signal, or `None` if the lock holder must lead again.
+    fn pass_lock(
         &self,
         s: &Situation<'_>,
         cluster: &Cluster,
         final_wal: Option<FinalWal>,
         why: &mut Reasons,
     ) -> RuleResult<Option<Step>> {
-        let is_current =
-            |it: &&FailoverRequest| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it);
-        let Some(request) = cluster.failover.as_ref().filter(is_current) else {
-            return Ok(None);
-        };
-        let successor = request.candidate.as_ref().unwrap_or(&self.successor);
         let release = Step::Store(StoreStep::ReleaseLeader {
             optime: final_wal.and_then(FinalWal::optime),
         });
@@ -79,6 +79,18 @@ impl Handover {
             true => final_wal.map(FinalWal::end),
             false => Some(Lsn::ZERO),
         };
+        let is_overdue = self
+            .stopped_at
+            .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT);
+        let Some(request) = own_request(s, cluster) else {
+            // After a failure, this member has removed the request itself.
+            let has_failed = position.is_none() || is_overdue;
+            return Ok(match has_failed {
+                true => None,
+                false => self.restore_request(s, cluster, why),
+            });
+        };
+        let successor = request.candidate.as_ref().unwrap_or(&self.successor);
         let fail = |reason: String, why: &mut Reasons| {
             let Some(hang) = hang::failover_limitation(s).filter(|_| !is_clean) else {
                 return Ok(Some(give_up(s, request, &reason, why)));
@@ -134,13 +146,10 @@ impl Handover {
                 text,
             ))));
         }
-        if self
-            .stopped_at
-            .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT)
-        {
+        if is_overdue {
             let text = match is_clean {
                 true => format!("{successor} has not confirmed the shutdown checkpoint"),
-                false => format!("PostgreSQL has crashed, {successor} is missing its last WAL"),
+                false => format!("PostgreSQL has crashed, {successor} is missing its last commits"),
             };
             return fail(text, why);
         }
@@ -149,6 +158,71 @@ impl Handover {
         ));
         Ok(Some(Step::WaitUntil(s.now + POLL_INTERVAL)))
     }
+
+    /// Returns the step that writes the request again, after it was removed or replaced too late.
+    fn restore_request(
+        &self,
+        s: &Situation<'_>,
+        cluster: &Cluster,
+        why: &mut Reasons,
+    ) -> Option<Step> {
+        let version = cluster.failover.as_ref().map(|it| it.version);
+        let version = version.or(cluster.empty_failover)?;
+        why.record(
+            Rule::SwitchoverWithdrawn,
+            "the request was withdrawn after PostgreSQL had been told to stop",
+        );
+        why.summary(format!("switchover: handing over to {}", self.successor));
+        let text = FailoverRequest::to_json(Some(s.me()), Some(&self.successor), None, None);
+        Some(Step::Store(StoreStep::WriteFailover(version, text)))
+    }
+}
+
+/// Returns the next step of a leader that stops or has stopped for a switchover, or `None` if the other rules apply.
+pub(crate) fn decide(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> RuleResult<Option<Step>> {
+    // Without a lease, an earlier release may still take effect.
+    let has_lock = cluster.is_led_by(s.me()) && s.lease != Lease::None;
+    let demotion = s
+        .memory
+        .demotion
+        .filter(|it| has_lock && it.released_at.is_none());
+    let (Some(handover), Some(demotion)) = (Handover::of(s, cluster), demotion) else {
+        return Ok(None);
+    };
+    let Some(job) = s.job else {
+        return match demotion.stopped {
+            true => handover.pass_lock(s, cluster, demotion.final_wal, why),
+            false => Ok(None),
+        };
+    };
+    if demotion.stopped
+        || job.cancelling
+        || !s.lease.is_held(s.now)
+        || hang::stop_is_stuck(s, cluster).is_some()
+    {
+        return Ok(None);
+    }
+    if job.final_wal.is_some() {
+        return handover.pass_lock(s, cluster, job.final_wal, why);
+    }
+    if job.is_withdrawn || own_request(s, cluster).is_some() {
+        return Ok(None);
+    }
+    why.record(
+        Rule::SwitchoverWithdrawn,
+        "the request was withdrawn: PostgreSQL continues, unless it has been told to stop",
+    );
+    Ok(Some(Step::WithdrawStop))
+}
+
+/// Returns the request that this leader hand its lock over now.
+fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
+    let request = cluster.failover.as_ref();
+    request.filter(|it| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it))
 }
 
 fn give_up(s: &Situation<'_>, request: &FailoverRequest, reason: &str, why: &mut Reasons) -> Step {
@@ -169,9 +243,22 @@ fn give_up(s: &Situation<'_>, request: &FailoverRequest, reason: &str, why: &mut
 
 /// Returns whether this member, as a leader, follows the steps of this module.
 pub fn guards_switchovers(member: &Member) -> bool {
-    let release = member.data.release.as_deref().unwrap_or_default();
-    let numbers = release.split('.').map_while(|it| it.parse::<u32>().ok());
-    numbers.ge([0, 6])
+    member.data.is_of_release(0, 6)
+}
+
+/// Returns whether the successor has left the lock free for too long. It may respond to the other members, but not reach the store.
+pub(crate) fn is_unclaimed(s: &Situation<'_>, request: &FailoverRequest) -> bool {
+    is_free_for(s, request, CLAIM_TIMEOUT)
+}
+
+/// Returns whether its substitutes have then done the same, so that the former leader takes the lock back.
+pub(crate) fn is_unclaimed_by_all(s: &Situation<'_>, request: &FailoverRequest) -> bool {
+    is_free_for(s, request, 2 * CLAIM_TIMEOUT)
+}
+
+fn is_free_for(s: &Situation<'_>, request: &FailoverRequest, time: Duration) -> bool {
+    let since = s.memory.race.unlocked_since;
+    request.handed_over_at.is_some() && since.is_some_and(|it| s.now.since(it) >= time)
 }
 
 /// Returns whether this member's WAL ends before the position that the former leader has handed over.

@@ -10,7 +10,7 @@ mod tests;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use primacy_model::{Cluster, FailoverRequest, ScheduledAt};
+use primacy_model::{Cluster, FailoverRequest, Readiness, ScheduledAt};
 
 use self::candidates::possible_for;
 use self::catch_up::{Postponements, Verdict};
@@ -73,7 +73,10 @@ pub(crate) fn leader_side(
         }
         return clear(why, "no member can take over now".into());
     }
-    if let Some(hang) = hang::failover_limitation(s) {
+    // The probes need some seconds to confirm a hang.
+    let is_silent = s.wal().is_none() && s.server.readiness == Readiness::NoAnswer;
+    let silence = is_silent.then(|| "PostgreSQL has not answered the last query".to_owned());
+    if let Some(hang) = hang::failover_limitation(s).or(silence) {
         // A hung server would not shut down cleanly, if at all.
         why.record(Rule::SwitchoverNotResponding, hang);
         if request.is_switchover() {
@@ -81,7 +84,7 @@ pub(crate) fn leader_side(
             return Ok(Some(Step::WaitUntil(s.now + HANG_INTERVAL)));
         }
         why.summary("manual failover: demoting myself");
-        return Ok(Some(hang::give_up(s)));
+        return Ok(Some(hang::give_up()));
     }
     // Only a primary writes a shutdown checkpoint, so the promotion comes first.
     if request.is_switchover() && !s.is_primary() && s.global.standby_cluster.is_none() {
@@ -96,6 +99,8 @@ pub(crate) fn leader_side(
             return Ok(None);
         }
         Some(Verdict::Refuse(text)) => {
+            // The command prints the reasons, and the tests that the candidate has passed would only confuse.
+            why.reasons.clear();
             why.record(Rule::SwitchoverCatchUp, text.clone());
             return clear(why, "the candidate is not ready".into());
         }

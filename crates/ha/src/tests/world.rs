@@ -228,6 +228,7 @@ impl World {
             job,
             since: NOW - Duration::from_secs(5),
             cancelling: false,
+            is_withdrawn: false,
             no_backends: false,
             final_wal: None,
             progress: None,

@@ -25,6 +25,7 @@ use primacy_model::{ControlState, Lsn, PostmasterIdentity, Process, Readiness, T
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use self::hang::HangWatch;
 use self::walsenders::Checkpoint;
@@ -103,6 +104,16 @@ pub struct StopPolicy {
     pub successors: Successors,
     /// The caller verifies that a successor has all WAL, so giving up a silent standby loses no commit.
     pub is_verified: bool,
+    /// Ends the stop with [`Error::Withdrawn`], but only before `before_stop` and the signal.
+    pub withdrawal: CancellationToken,
+}
+
+impl StopPolicy {
+    /// Awaits a preparation of the stop.
+    pub async fn unless_withdrawn<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        let result = self.withdrawal.run_until_cancelled(work).await;
+        result.ok_or(Error::Withdrawn)
+    }
 }
 
 /// The server that continues the WAL after a shutdown.
@@ -211,7 +222,9 @@ impl Server {
             }
         };
         let watch = HangWatch::new(self, identity, policy);
-        self.before_signal(&request, &watch).await;
+        let checkpoints = self.checkpoint_before_signal(&request, &watch);
+        policy.unless_withdrawn(checkpoints).await?;
+        self.run_before_stop(&request).await;
         announcement.await?;
         let senders = match request.mode {
             StopMode::Fast => {
@@ -394,7 +407,7 @@ impl Server {
         }
     }
 
-    async fn before_signal(&self, request: &StopRequest, watch: &HangWatch<'_>) {
+    async fn checkpoint_before_signal(&self, request: &StopRequest, watch: &HangWatch<'_>) {
         if request.checkpoint {
             let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
             let result = tokio::select! {
@@ -405,6 +418,9 @@ impl Server {
                 tracing::warn!("no checkpoint before the stop: {error}");
             }
         }
+    }
+
+    async fn run_before_stop(&self, request: &StopRequest) {
         let Some(hook) = self.settings().before_stop.clone() else {
             return;
         };

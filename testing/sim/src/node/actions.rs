@@ -120,6 +120,8 @@ impl World {
                     agent.cancelled = true;
                 }
             }
+            // The job reads this from the machine.
+            Action::WithdrawStop => {}
             Action::KillNow => {
                 let watched = self.nodes[node]
                     .agent

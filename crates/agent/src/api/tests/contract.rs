@@ -27,7 +27,7 @@ const DESCRIPTION: &str = include_str!("../openapi.json");
 const CASES: usize = 1500;
 
 /// Documented responses that this test cannot cause: they need a server, a concurrent write, or a failure between a read and a write.
-const NEVER_SEEN: [(&str, &str, u16); 15] = [
+const NEVER_SEEN: [(&str, &str, u16); 16] = [
     // It needs hundreds of open requests.
     ("POST", "/routing", 503),
     ("POST", "/checkpoint", 200),
@@ -38,6 +38,7 @@ const NEVER_SEEN: [(&str, &str, u16); 15] = [
     ("POST", "/upgrade/files", 200),
     ("POST", "/upgrade/files", 503),
     ("POST", "/switchover", 409),
+    ("POST", "/failover", 202),
     ("POST", "/failover", 409),
     ("POST", "/reinitialize", 409),
     ("PUT", "/config", 409),
@@ -306,6 +307,7 @@ async fn prepare(bench: &Bench, world: &World) {
             api_url: Some(format!("http://{address}/patroni")),
             conn_url: Some("postgres://10.0.0.12:5432/postgres".into()),
             state: Some(State::Running),
+            role: Some(Role::Primary),
             ..MemberData::default()
         };
         store

@@ -515,6 +515,7 @@ async fn switchover_follows_the_leader_key() {
         .unwrap();
     let data = MemberData {
         api_url: Some(format!("http://{}/patroni", candidate.address)),
+        role: Some(Role::Primary),
         ..MemberData::default()
     };
     store
@@ -576,7 +577,11 @@ async fn switchover_follows_the_leader_key() {
 
 #[tokio::test]
 async fn a_switchover_succeeds_only_with_a_handover() {
-    for (handovers, expected) in [(1, 200), (0, 503)] {
+    for (handovers, role, expected) in [
+        (1, Role::Primary, 200),
+        (0, Role::Primary, 503),
+        (1, Role::Promoted, 202),
+    ] {
         let candidate = Bench::new(replica(), section()).await;
         let bench = Bench::new(primary(), section()).await;
         let (store, deadline) = (&bench.store, Instant::now() + TEST_TIMEOUT);
@@ -585,6 +590,7 @@ async fn a_switchover_succeeds_only_with_a_handover() {
         let data = MemberData {
             api_url: Some(format!("http://{}/patroni", candidate.address)),
             release: Some("0.6.0".into()),
+            role: Some(role),
             ..MemberData::default()
         };
         for name in [&leader, &successor] {

@@ -304,8 +304,13 @@ fn outcome_shows_in_the_leader_key() {
             session: None,
         });
         cluster.failover = FailoverRequest::parse("pg0:pg1", Version(1)).filter(|_| requested);
+        (cluster.members.iter_mut()).for_each(|it| it.data.role = Some(Role::Primary));
         cluster
     };
+    let mut promoting = led_by(Some("pg1"), false);
+    promoting.members[1].data.role = Some(Role::Promoted);
+    let mut stopping = led_by(Some("pg0"), false);
+    stopping.members[0].data.state = Some(State::Stopping);
     let any = wish(Action::Switchover, json!({"leader": "pg0"}));
     let chosen = wish(
         Action::Switchover,
@@ -315,6 +320,8 @@ fn outcome_shows_in_the_leader_key() {
     let pg0 = MemberName::from("pg0");
     let cases = [
         (&any, led_by(Some("pg0"), true), None),
+        (&any, promoting, None),
+        (&any, stopping, None),
         (&any, led_by(None, true), None),
         (&any, led_by(None, false), None),
         (

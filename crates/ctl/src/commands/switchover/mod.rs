@@ -148,7 +148,7 @@ async fn make_synchronous(
     context.show_members(target, &remote.read(target).await?)
 }
 
-/// Requests the change. Ctrl-C cancels the request when the leader waits for the candidate, and a second one only ends the command.
+/// Requests the change. Ctrl-C cancels the request until the primary stops, and a second one only ends the command.
 async fn request_or_cancel(
     context: &mut Context,
     remote: &Remote,
@@ -169,6 +169,8 @@ async fn request_or_cancel(
             std::future::pending::<()>().await;
         }
         is_cancelled = true;
+        // The listener for all commands must not take this signal for the second one.
+        tokio::task::yield_now().await;
         handles_interrupt.store(false, Ordering::Relaxed);
     };
     let answer = request(remote, target, cluster, plan, progress, cancel).await;

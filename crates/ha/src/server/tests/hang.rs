@@ -30,7 +30,7 @@ fn handed_over(world: &World) -> bool {
         == Step::StartJob(Job::Stop {
             mode: StopMode::Immediate,
             checkpoint: false,
-            timeout: Some(world.global.retry_timeout),
+            timeout: Some(Duration::from_secs(1)),
             reason: StopReason::Demotion(DemotionMode::Immediate),
         })
 }

@@ -8,8 +8,12 @@ use primacy_model::{
 
 use super::{CLEARED, HERE};
 use crate::leader::state::Demotion;
+use crate::operation::state::Shutdown;
 use crate::tests::world::{NOW, World, final_wal, leader, system};
-use crate::{DemotionMode, FinalWal, Handover, Job, Lease, Rule, Step, StoreStep, Upstream};
+use crate::{
+    DemotionMode, FinalWal, Handover, Job, Lease, Rule, Step, StopMode, StopReason, StoreStep,
+    Upstream,
+};
 
 const END: Lsn = Lsn(HERE + 800);
 
@@ -135,6 +139,65 @@ fn switchover_position_after_a_crash_is_the_end_of_the_wal() {
     );
 }
 
+/// Removes the request, or replaces it with one for tomorrow.
+const WITHDRAWALS: [fn(&mut World); 2] = [
+    |w| (w.cluster.failover, w.cluster.empty_failover) = (None, Some(Version(9))),
+    |w| {
+        let text = r#"{"leader": "pg1", "scheduled_at": "2999-01-01T00:00Z"}"#;
+        w.cluster.failover = FailoverRequest::parse(text, Version(9));
+    },
+];
+
+#[test]
+fn switchover_withdrawn_before_the_signal_ends_the_stop() {
+    let preparing = || {
+        let job = Job::Stop {
+            mode: StopMode::Fast,
+            checkpoint: true,
+            timeout: None,
+            reason: StopReason::Demotion(DemotionMode::Graceful),
+        };
+        (stopped(0, None, None).job(job))
+            .with(|w| w.memory.demotion.as_mut().unwrap().stopped = false)
+    };
+    assert_eq!(preparing().step(), Step::Wait);
+    for withdraw in WITHDRAWALS {
+        let mut world = preparing().with(withdraw);
+        assert_eq!(world.because(Rule::SwitchoverWithdrawn), Step::WithdrawStop);
+        world.job.as_mut().unwrap().is_withdrawn = true;
+        assert_eq!(world.step(), Step::Wait);
+    }
+}
+
+#[test]
+fn switchover_withdrawn_after_the_signal_is_requested_again() {
+    for withdraw in WITHDRAWALS {
+        let world = stopped(0, Some(END), Some(END.0)).with(withdraw);
+        let request = written(world.because(Rule::SwitchoverWithdrawn));
+        assert_eq!(
+            (request.leader, request.candidate, request.scheduled_at),
+            (Some("pg1".into()), Some("pg2".into()), None)
+        );
+    }
+}
+
+#[test]
+fn an_agent_that_shuts_down_finishes_its_handover() {
+    for is_paused in [false, true] {
+        let world = stopped(0, Some(END), Some(END.0)).with(|w| {
+            w.global.pause = is_paused;
+            w.memory.shutdown = Some(Shutdown {
+                since: NOW,
+                has_stopped: false,
+                final_wal: None,
+                stop_failed: false,
+                leave_server: None,
+            });
+        });
+        assert_eq!(written(world.step()).handed_over_at, Some(END));
+    }
+}
+
 #[test]
 fn the_former_leader_starts_if_its_successor_is_not_promoted() {
     let released = |seconds_ago| {
@@ -193,6 +256,68 @@ fn a_substitute_without_the_checkpoint_waits_until_the_former_leader_is_lost() {
             wins,
             "the former leader responds, and has handed over {end}"
         );
+    }
+}
+
+#[test]
+fn switchover_chosen_unavailable_if_it_leaves_the_lock_free() {
+    for (handed_over_at, seconds, wins) in [
+        (Some(HERE), 4, false),
+        (Some(HERE), 5, true),
+        (None, 20, false),
+    ] {
+        let world = racing("pg3", None, handed_over_at.map(Lsn))
+            .peers(&[("pg2", Some(HERE))])
+            .with(|w| w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(seconds)));
+        assert_eq!(acquires(&world), wins, "{handed_over_at:?} {seconds}");
+    }
+}
+
+#[test]
+fn switchover_handed_over_returns_if_all_leave_the_lock_free() {
+    for (seconds, wins) in [(9, false), (10, true)] {
+        let world = racing("pg3", Some("0.7.0"), Some(Lsn(HERE)))
+            .peers(&[("pg1", Some(HERE)), ("pg2", Some(HERE))])
+            .with(|w| {
+                w.cluster.members[0].data.role = Some(Role::Replica);
+                w.cluster.failover.as_mut().unwrap().leader = Some("pg3".into());
+                w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(seconds));
+            });
+        assert_eq!(acquires(&world), wins, "{seconds}");
+    }
+}
+
+#[test]
+fn switchover_handed_over_in_a_pause_returns_if_the_successor_leaves_the_lock_free() {
+    let former_leader = |seconds| {
+        racing("pg3", Some("0.7.0"), Some(Lsn(HERE))).with(|w| {
+            w.cluster.failover.as_mut().unwrap().leader = Some("pg3".into());
+            w.global.pause = true;
+            w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(seconds));
+        })
+    };
+    assert!(!acquires(&former_leader(4)));
+    let failover = Some((Version(9), r#"{"member":"pg3"}"#.into()));
+    assert_eq!(
+        former_leader(5).step(),
+        Step::Store(StoreStep::AcquireLeader { failover })
+    );
+}
+
+#[test]
+fn a_failover_does_not_wait_for_a_server_that_ignores_its_stop() {
+    let job = Job::Stop {
+        mode: StopMode::Fast,
+        checkpoint: true,
+        timeout: None,
+        reason: StopReason::Demotion(DemotionMode::Graceful),
+    };
+    for (leader, expected) in [(Some("pg1"), Step::Wait), (None, Step::CancelJob)] {
+        let world = World::of("pg1")
+            .job(job.clone())
+            .failover(leader, Some("pg2"));
+        let world = world.with(|w| w.server.probes.connection = Some(Duration::from_secs(5)));
+        assert_eq!(world.step(), expected);
     }
 }
 
