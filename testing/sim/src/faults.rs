@@ -164,6 +164,9 @@ pub enum What {
     },
     /// A switchover that is scheduled for the end of the fault's duration.
     ScheduledSwitchover,
+    CancelSwitchover,
+    /// An operator asks for a failover to the target.
+    Failover,
     Pause,
     Restart,
     Reinitialize,
@@ -221,6 +224,8 @@ impl What {
                 | What::StoreLosesAnswers(_)
                 | What::Switchover { .. }
                 | What::ScheduledSwitchover
+                | What::CancelSwitchover
+                | What::Failover
                 | What::Pause
                 | What::DemoteCluster
                 | What::PromoteOtherSite
@@ -729,6 +734,20 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
                 world.write_failover(&text, None);
             }
         }
+        What::CancelSwitchover => {
+            if begins {
+                world.write_failover(primacy_model::FailoverRequest::CLEARED, None);
+            }
+        }
+        What::Failover => {
+            // In synchronous mode, the operator's choice would end the guarantee.
+            let sync = world.store.sync.as_ref().filter(|it| it.is_active());
+            if begins && sync.is_none() && world.store.leader.is_some() {
+                world.clients.switchover = None;
+                world.chosen_at = Some(world.now());
+                world.write_failover(&json!({"member": World::name(node)}).to_string(), None);
+            }
+        }
         What::Pause => configure(world, "pause", json!(begins)),
         What::Restart => {
             if begins {
@@ -893,6 +912,8 @@ fn kind(what: &What) -> &'static str {
         What::StoreLosesAnswers(_) => "store's answers lost",
         What::Switchover { .. } => "switchover",
         What::ScheduledSwitchover => "switchover, scheduled",
+        What::CancelSwitchover => "switchover, cancelled",
+        What::Failover => "failover",
         What::Pause => "pause",
         What::Restart => "restart",
         What::Reinitialize => "reinitialize",

@@ -220,6 +220,16 @@ const THEMES: &[Theme] = &[
         storm: switchover_without_stream,
     },
     Theme {
+        name: "interrupted-switchover",
+        weight: 4,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.6) {
+                set(plan, "synchronous_mode", json!(false));
+            }
+        },
+        storm: interrupted_switchover,
+    },
+    Theme {
         name: "slow-replay",
         weight: 3,
         prepare: |plan, rng| {
@@ -1082,6 +1092,34 @@ fn switchover_without_stream(storm: &mut Storm<'_>) {
         ]);
         let at = storm.between(3.0, 6.0);
         storm.add(at, 20.0, Target::Other(0), what);
+    }
+}
+
+/// An operator acts during the checkpoint, the stop, the handover, or the promotion of a switchover. The stop may be unclean.
+fn interrupted_switchover(storm: &mut Storm<'_>) {
+    storm.add(0.0, 8.0, Target::Leader, What::BusyClients);
+    let candidate = Some(storm.rng.random_range(0..storm.nodes));
+    let candidate = storm.one_of(&[candidate, None]);
+    storm.add(3.0, 1.0, Target::Leader, What::Switchover { candidate });
+    let other = storm.other();
+    let (target, what) = storm.one_of(&[
+        (Target::Leader, What::CancelSwitchover),
+        (Target::Leader, What::ScheduledSwitchover),
+        (Target::Leader, What::Switchover { candidate: None }),
+        (other, What::Failover),
+        (Target::Leader, What::Pause),
+        (Target::LastLeader, What::Restart),
+        (other, What::Restart),
+        (Target::LastLeader, What::TerminateAgent),
+        (other, What::TerminateAgent),
+        (other, What::Reinitialize),
+    ]);
+    let (at, lasts) = (storm.between(3.0, 6.0), storm.between(1.0, 30.0));
+    storm.add(at, lasts, target, what);
+    if storm.rng.random_bool(0.4) {
+        let what = storm.one_of(&[What::CrashBackend, What::KillPostmaster, What::FillDisk]);
+        let at = storm.between(2.5, 5.0);
+        storm.add(at, 10.0, Target::Leader, what);
     }
 }
 

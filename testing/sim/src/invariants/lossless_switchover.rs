@@ -59,6 +59,8 @@ fn may_lose_leader(what: &What, hits_leader: bool) -> bool {
     match what {
         What::Switchover { .. }
         | What::ScheduledSwitchover
+        | What::CancelSwitchover
+        | What::Pause
         | What::BulkWrite(_)
         | What::BusyClients
         | What::RejectStream
