@@ -728,8 +728,8 @@ rules! {
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`). 0 turns this rule off.",
     }
     HangStuckStop = "hang.stuck-stop" {
-        condition: "A clean shutdown is given up if the postmaster does not respond for `primary_hang_timeout`, or at once if an \
-                    operator has requested a failover.",
+        condition: "A clean shutdown is given up if the postmaster does not respond for `primary_hang_timeout`. For a failover, and \
+                    if the leader's agent shuts down, the limit is `retry_timeout`.",
         reason: "The postmaster did not receive the request to stop.",
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`).",
     }

@@ -511,7 +511,8 @@ impl Machine {
                 actions.push(Action::KillNow);
             }
             if let Some(shutdown) = &mut self.memory.shutdown {
-                shutdown.stop_failed = reason == StopReason::Shutdown;
+                shutdown.stop_failed =
+                    reason == StopReason::Shutdown && report != JobReport::Cancelled;
             }
             self.retry_later(now);
             return;

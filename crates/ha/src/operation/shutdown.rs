@@ -8,6 +8,7 @@ use crate::lease::state::Lease;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::server::final_wal::FinalWal;
+use crate::server::hang;
 use crate::situation::{Situation, StoreView};
 use crate::{operation, switchover};
 
@@ -43,7 +44,24 @@ pub(crate) fn decide(
         );
         return end(0, "paused: PostgreSQL keeps running");
     }
+    // Clients wait for the next leader meanwhile.
+    let stuck =
+        (cluster.filter(|it| it.is_led_by(s.me()))).and_then(|it| hang::stop_is_stuck(s, it));
+    let is_stuck = stuck.is_some();
+    if let Some(problem) = stuck {
+        why.record(Rule::HangStuckStop, problem);
+    }
     if let Some(job) = s.job {
+        let is_fast = matches!(
+            job.job,
+            Job::Stop {
+                mode: StopMode::Fast,
+                ..
+            }
+        );
+        if is_stuck && is_fast && !job.cancelling {
+            return Ok(Step::CancelJob);
+        }
         if let Job::Stop {
             reason: StopReason::Shutdown,
             ..
@@ -64,13 +82,17 @@ pub(crate) fn decide(
         return Ok(step);
     }
     if s.server.process.is_alive() && !shutdown.stop_failed {
+        let (mode, timeout) = match is_stuck {
+            true => (StopMode::Immediate, Some(hang::STOP_TIMEOUT)),
+            false if s.is_primary() && s.wants_sync() => {
+                (StopMode::Fast, s.global.primary_stop_timeout)
+            }
+            false => (StopMode::Fast, None),
+        };
         return Ok(Step::StartJob(Job::Stop {
-            mode: StopMode::Fast,
-            checkpoint: s.is_primary(),
-            timeout: match s.is_primary() && s.wants_sync() {
-                true => s.global.primary_stop_timeout,
-                false => None,
-            },
+            mode,
+            checkpoint: s.is_primary() && !is_stuck,
+            timeout,
             reason: StopReason::Shutdown,
         }));
     }

@@ -15,7 +15,7 @@ use crate::switchover::candidates::anybody_can_take_over;
 /// Time between checks for a candidate while the leader's server hangs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for the immediate shutdown of a hung server. It takes milliseconds if the signal has any effect.
-const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for a killed server to exit before it counts as blocked on disk I/O. If it exits in time, the leader restarts it.
 const EXIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -72,21 +72,21 @@ pub(crate) fn give_up() -> Step {
 }
 
 /// Returns a reason if the postmaster does not react to a fast stop. Only new connections show that: a stopping server rejects them,
-/// however long its checkpoint takes. A failover does not wait for `primary_hang_timeout`.
+/// however long its checkpoint takes. A failover and the agent's shutdown accept a loss, and so wait only for `retry_timeout`.
 pub(crate) fn stop_is_stuck(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
-    let limit = s.global.primary_hang_timeout;
-    let hung = s.server.probes.connection?;
-    let cause = match &cluster.failover {
-        Some(request) if !request.is_switchover() => {
-            ", and an operator has requested a failover".to_owned()
-        }
-        _ if limit.is_zero() || hung < limit => return None,
-        _ => format!(" >= primary_hang_timeout {} s", limit.as_secs()),
-    };
-    Some(format!(
-        "no answer to the connection probe for {} s{cause}: PostgreSQL ignores the stop request",
-        hung.as_secs()
-    ))
+    let is_failover = (cluster.failover.as_ref()).is_some_and(|it| !it.is_switchover());
+    let mut limit = (s.global.primary_hang_timeout, "primary_hang_timeout");
+    if is_failover || s.memory.shutdown.is_some() {
+        limit = limit.min((s.global.retry_timeout, "retry_timeout"));
+    }
+    let ((limit, setting), hung) = (limit, s.server.probes.connection?);
+    (!limit.is_zero() && hung >= limit).then(|| {
+        format!(
+            "no answer to the connection probe for {} s >= {setting} {} s: PostgreSQL ignores the stop request",
+            hung.as_secs(),
+            limit.as_secs()
+        )
+    })
 }
 
 /// Handles a killed server that has not exited. Exiting takes milliseconds unless it is blocked on disk I/O.

@@ -65,13 +65,18 @@ pub(crate) fn decide(
         }));
     }
 
-    if let Job::Stop {
-        mode: StopMode::Fast,
-        reason: StopReason::Demotion(_),
-        ..
-    } = &job.job
-        && owner
+    let is_demotion = matches!(
+        job.job,
+        Job::Stop {
+            mode: StopMode::Fast,
+            reason: StopReason::Demotion(_),
+            ..
+        }
+    );
+    let is_restart = matches!(job.job, Job::Restart { .. }) && !s.global.pause;
+    if owner
         && let Some(problem) = hang::stop_is_stuck(s, cluster)
+        && (is_demotion || is_restart && switchover::anybody_can_take_over(s, cluster, why)?)
     {
         // After the cancellation, the normal rules for a hang apply.
         why.record(Rule::HangStuckStop, problem);

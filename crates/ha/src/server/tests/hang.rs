@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{DataDirectory, Probes, Role};
 
+use crate::operation::state::Shutdown;
 use crate::tests::world::{NOW, POSITION, POSTMASTER, World, held, leader};
 use crate::{DemotionMode, Job, Rule, Step, StopMode, StopReason, StoreStep};
 
@@ -162,6 +163,54 @@ fn hang_stuck_stop_is_cancelled() {
     };
     let slow = stopping(Duration::ZERO).with(|w| w.server.probes = slow);
     assert_eq!(slow.step(), Step::Wait, "a long shutdown checkpoint");
+}
+
+#[test]
+fn hang_stuck_stop_of_a_restart_yields_to_a_candidate() {
+    let restarting = |since| {
+        hung(connection(since)).job(Job::Restart {
+            upstream: None,
+            timeout: LIMIT,
+        })
+    };
+    assert_eq!(
+        answered(restarting(LIMIT)).because(Rule::HangStuckStop),
+        Step::CancelJob
+    );
+    assert_eq!(answered(restarting(LIMIT / 2)).step(), Step::Wait);
+    assert_eq!(restarting(LIMIT).silence().step(), Step::Wait);
+}
+
+#[test]
+fn hang_stuck_stop_of_a_shutdown_becomes_immediate() {
+    let stop = |mode, checkpoint, timeout| Job::Stop {
+        mode,
+        checkpoint,
+        timeout,
+        reason: StopReason::Shutdown,
+    };
+    let shutting_down = |seconds| {
+        hung(connection(Duration::from_secs(seconds))).with(|w| {
+            w.memory.shutdown = Some(Shutdown {
+                since: NOW,
+                has_stopped: false,
+                final_wal: None,
+                stop_failed: false,
+                leave_server: None,
+            });
+        })
+    };
+    let (fast, immediate) = (
+        stop(StopMode::Fast, true, None),
+        stop(StopMode::Immediate, false, Some(Duration::from_secs(1))),
+    );
+    assert_eq!(shutting_down(9).job(fast.clone()).step(), Step::Wait);
+    assert_eq!(
+        shutting_down(10).job(fast).because(Rule::HangStuckStop),
+        Step::CancelJob
+    );
+    assert_eq!(shutting_down(10).step(), Step::StartJob(immediate.clone()));
+    assert_eq!(shutting_down(10).job(immediate).step(), Step::Wait);
 }
 
 #[test]

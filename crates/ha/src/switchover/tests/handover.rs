@@ -316,7 +316,7 @@ fn a_failover_does_not_wait_for_a_server_that_ignores_its_stop() {
         let world = World::of("pg1")
             .job(job.clone())
             .failover(leader, Some("pg2"));
-        let world = world.with(|w| w.server.probes.connection = Some(Duration::from_secs(5)));
+        let world = world.with(|w| w.server.probes.connection = Some(w.global.retry_timeout));
         assert_eq!(world.step(), expected);
     }
 }
