@@ -7,11 +7,14 @@ mod publisher;
 mod recovery;
 mod run;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use primacy_testkit::Implementation;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 
 use self::cells::Cell;
 use self::event::Answer;
@@ -58,7 +61,12 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
     let mut verdicts = Vec::new();
     for (cells, clusters) in [(light, options.parallel.max(1)), (alone, 1)] {
         let judge = async |cell| {
-            let verdict = judge(options, cell).await;
+            let (executable, patroni) = (options.executable.clone(), options.patroni);
+            // A cell runs programs and reads /proc, which must not delay the others.
+            let run = move || Handle::current().block_on(judge(&executable, patroni, cell));
+            let verdict = spawn_blocking(run)
+                .await
+                .unwrap_or_else(|it| Err(it.into()));
             let verdict = verdict.unwrap_or_else(|error| {
                 eprintln!("{cell}: {error:#}");
                 Verdict::Failed
@@ -72,16 +80,16 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
 }
 
 /// Runs a cell. A lost one counts only if it is lost twice.
-async fn judge(options: &Options, cell: Cell) -> Result<Verdict> {
-    match compare(options, cell).await? {
-        Verdict::Lost => compare(options, cell).await,
+async fn judge(executable: &Path, patroni: Option<usize>, cell: Cell) -> Result<Verdict> {
+    match compare(executable, patroni, cell).await? {
+        Verdict::Lost => compare(executable, patroni, cell).await,
         verdict => Ok(verdict),
     }
 }
 
-async fn compare(options: &Options, cell: Cell) -> Result<Verdict> {
+async fn compare(executable: &Path, patroni: Option<usize>, cell: Cell) -> Result<Verdict> {
     let run = async |implementation| {
-        let figures = run::measure(&options.executable, implementation, cell).await?;
+        let figures = run::measure(executable, implementation, cell).await?;
         println!("| {cell} | {implementation:?} | {figures} |");
         anyhow::Ok(figures)
     };
@@ -90,7 +98,7 @@ async fn compare(options: &Options, cell: Cell) -> Result<Verdict> {
         return Ok(Verdict::Wrong);
     }
     let is_short = ours.outage <= SHORT_OUTAGE && !ours.needs_operator();
-    match options.patroni {
+    match patroni {
         None | Some(0) if is_short => Ok(Verdict::Short),
         Some(0) => Ok(Verdict::NotCompared),
         _ => Ok(verdict(&ours, &run(Implementation::Patroni).await?)),

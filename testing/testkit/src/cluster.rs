@@ -747,6 +747,11 @@ impl TestCluster {
         .await
     }
 
+    /// Tests once what [`Self::wait_healthy`] waits for.
+    pub async fn healthy_leader(&self) -> Result<usize> {
+        health::check(self).await
+    }
+
     /// Like [`Self::wait_healthy`], until the same member has led for `ttl`. Only then may the standbys depose it.
     pub async fn wait_fast_failover(&self) -> Result<usize> {
         let seen = Cell::new((self.wait_healthy().await?, Instant::now()));

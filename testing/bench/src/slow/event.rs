@@ -15,7 +15,7 @@ use super::run::OUTAGE_TIMEOUT;
 /// Time for which a cluster is watched without an event. A lease expires in it.
 const WATCH_DELAY: Duration = Duration::from_secs(35);
 /// Maximum time for a healthy server to answer a query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after a refusal in which a change of leader counts as the command's effect.
 const EFFECT_DELAY: Duration = Duration::from_secs(3);
 

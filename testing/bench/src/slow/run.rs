@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::future::select_ok;
 use primacy_testkit::programs::CommandLine;
-use primacy_testkit::{Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni};
+use primacy_testkit::{
+    Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni, wait_until,
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -26,6 +28,7 @@ const QUIET_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time without a commit, after which an operator ends the hardship. It is longer than the replay, than `wal_sender_timeout`,
 /// and than two crash recoveries.
 pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(100);
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after an event in which its effects begin.
 const EFFECT_DELAY: Duration = Duration::from_secs(2);
 
@@ -120,7 +123,7 @@ pub(super) async fn measure(
 
     let ended = Instant::now();
     let may_heal = has_resumed || wait_commit(&writers, cluster.timing.ttl).await.is_ok();
-    let is_healthy = may_heal && cluster.wait_healthy().await.is_ok();
+    let is_healthy = may_heal && wait_healthy(&cluster).await.is_ok();
     let recovery = is_healthy.then(|| ended.elapsed());
     let is_writable = may_heal && wait_commit(&writers, cluster.timing.ttl).await.is_ok();
     drop(load);
@@ -241,7 +244,7 @@ async fn start(
         cluster.agents.iter_mut().for_each(|it| it.run_by(&command));
     }
     cluster.start_all()?;
-    cluster.create_ledger(cluster.wait_healthy().await?).await?;
+    cluster.create_ledger(wait_healthy(&cluster).await?).await?;
     let fast_failover = Instant::now() + cluster.timing.ttl;
     if cell.is_busy {
         busy::initialize(&cluster, SCALE).await?;
@@ -266,6 +269,19 @@ async fn forecast(cluster: &TestCluster, event: Event) -> Result<Option<u64>> {
         eprintln!("check has no forecast: {}", report["failover"]);
     }
     Ok(seconds)
+}
+
+/// Like [`TestCluster::wait_healthy`], with pauses. Its frequent logins would slow the other cells down.
+async fn wait_healthy(cluster: &TestCluster) -> Result<usize> {
+    wait_until(
+        "all members to stream",
+        cluster.timing.recovery(),
+        async || {
+            sleep(HEALTH_INTERVAL).await;
+            cluster.healthy_leader().await
+        },
+    )
+    .await
 }
 
 async fn wait_commit(writers: &[Writer], within: Duration) -> Result<()> {
