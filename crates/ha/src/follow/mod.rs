@@ -100,6 +100,13 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     if rewind::is_to_be_compared(s) {
         why.record(Rule::DivergenceCompare, "not compared with the leader yet");
     } else if rewind::is_to_be_promoted(s, cluster) {
+        // The promotion may create a twin of the local timeline, whose WAL PostgreSQL would accept from its current upstream.
+        let theirs = cluster.leader_member().and_then(|it| it.data.timeline);
+        if theirs.is_some_and(|it| Some(it) < s.wal().and_then(|wal| wal.timeline_in_use()))
+            && let Some(step) = point_at(s, cluster, &Upstream::Nobody, why)
+        {
+            return step;
+        }
         why.record(
             Rule::DivergenceWaitPromotion,
             "the leader is not promoted yet: keeping the current upstream",

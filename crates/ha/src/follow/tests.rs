@@ -138,6 +138,12 @@ fn follow_upstream_changes_with_the_leader() {
         led_by_pg3(Role::Replica).because(Rule::DivergenceWaitPromotion),
         Step::Wait
     );
+    let ahead = led_by_pg3(Role::Replica).with(|w| {
+        w.cluster.members[2].data.timeline = Some(Timeline(1));
+        let wal = w.server.wal.as_mut().unwrap();
+        (wal.receiver, wal.replay_timeline) = (None, Some(Timeline(2)));
+    });
+    assert_eq!(follows(&ahead.step()), "no upstream");
     let paused = led_by_pg3(Role::Replica).with(|w| w.global.pause = true);
     assert_eq!(paused.because(Rule::DivergenceWaitPromotion), Step::Wait);
     let stopped = led_by_pg3(Role::Replica).stopped(ControlState::ShutDownInRecovery);
