@@ -12,6 +12,8 @@ pub(crate) struct Reverts {
     /// The members that still lack guaranteed commits since their disk has returned.
     pub(crate) behind: Vec<NodeId>,
     pub(crate) unpublished: Option<Unpublished>,
+    /// The member whose disk has last returned, if that has undone a change of its timeline. It may create that timeline again.
+    pub(crate) repeats_timeline: Option<NodeId>,
 }
 
 /// Acknowledged commits that a primary has lost before it had published their position. It may lead without them, but a standby that has
@@ -52,6 +54,7 @@ impl World {
             [14, node as u64, end],
         );
         let before = std::mem::replace(&mut self.servers[node].disk, snapshot);
+        self.reverts.repeats_timeline = (before.branch != branch).then_some(node);
         self.nodes[node].refuses_until_after = None;
         self.reverts.behind.push(node);
         self.reverts.unpublished = None;

@@ -199,8 +199,12 @@ fn is_reachable(world: &World, seal: &Seal, member: NodeId) -> bool {
     let wait = AFTERMATH + world.seconds("retry_timeout", 10);
     let awaits_store = faults::since(world, seal.at.saturating_sub(wait))
         .any(|(_, what)| matches!(what, What::StoreLosesAnswers(_)));
+    // A failsafe promise keeps a member from sealing.
+    let has_promised =
+        (world.machine(member)).is_some_and(|it| it.memory().failsafe.promise.is_some());
     world.request_late_at + NOTICE_TIMEOUT < seal.at
         && !awaits_store
+        && !has_promised
         && faults_of(world, seal, member).all(|what| *what == What::BusyClients)
 }
 

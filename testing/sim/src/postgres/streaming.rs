@@ -130,6 +130,11 @@ impl World {
             && mine.flushed <= theirs.flushed
             && self.is_attended(node, upstream)
         {
+            if self.reverts.repeats_timeline == Some(upstream) {
+                let why = "the leader has created its timeline again after its disk had returned";
+                self.excused(Invariant::UsableData, why);
+                return self.connect_later(node, connection);
+            }
             // PostgreSQL sees the same timeline number and a valid position, so it would stream incompatible WAL.
             let text = format!(
                 "{} streams from {}, whose timeline only has the same number",
