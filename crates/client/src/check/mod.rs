@@ -432,8 +432,9 @@ impl Facts<'_> {
             return Failover::Fails(format!("the leader {leader} does not respond"));
         }
         if is_switchover
-            && let Some(text) =
-                hang_advice(cluster, Some(candidate)).or_else(|| self.missing_stream(candidate))
+            && let Some(text) = hang_advice(cluster, Some(candidate))
+                .or_else(|| self.unfinished_recovery(candidate))
+                .or_else(|| self.missing_stream(candidate))
         {
             return Failover::Fails(text);
         }

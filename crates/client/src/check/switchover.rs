@@ -1,7 +1,7 @@
 //! What only the forecast of a switchover needs: its successor, and whether that member would get all WAL.
 
 use primacy_ha::{Forecast, guards_switchovers, stands_still};
-use primacy_model::MemberName;
+use primacy_model::{MemberName, State};
 
 use super::Facts;
 use crate::status::Status;
@@ -10,6 +10,19 @@ impl Facts<'_> {
     /// Returns the members to which the leader could switch over, its own choice first.
     pub fn successors(&self, site: Option<String>) -> Vec<MemberName> {
         Forecast::successors(self.cluster, &self.global, &self.reports(), site)
+    }
+
+    /// Returns why an asynchronous leader would refuse to stop, if its server has crashed.
+    pub(super) fn unfinished_recovery(&self, candidate: &MemberName) -> Option<String> {
+        let leader = self.cluster.leader_member()?;
+        let is_recovering = matches!(leader.data.state, Some(State::Starting | State::Crashed));
+        (is_recovering && !self.cluster.sync.is_active()).then(|| {
+            format!(
+                "PostgreSQL on {} is starting or in crash recovery. Wait for it, or run `primacy failover --candidate {candidate}`, \
+                 which loses the commits that the candidate has not received",
+                leader.name
+            )
+        })
     }
 
     /// Returns why the candidate would not get the primary's last WAL, if so.

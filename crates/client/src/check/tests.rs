@@ -159,6 +159,15 @@ fn replay_is_part_of_the_downtime_unless_a_switchover_awaits_it() {
 }
 
 #[test]
+fn an_asynchronous_switchover_needs_the_end_of_a_crash_recovery() {
+    let mut cluster = synchronous();
+    cluster.sync = Default::default();
+    cluster.members[0].data.state = Some(primacy_model::State::Starting);
+    let report = judge(&facts(&cluster, [9, 9, 9]), Some(&"pg2".into()));
+    assert!(matches!(report.failover, Failover::Fails(it) if it.contains("crash recovery")));
+}
+
+#[test]
 fn a_switchover_needs_a_primary_that_responds() {
     let mut cluster = synchronous();
     cluster.members[0].data.state = Some(primacy_model::State::Running);
