@@ -22,6 +22,8 @@ use crate::{failsafe as failsafe_rules, slots as slot_rules};
 
 /// Maximum age of a cluster view on which a failover continues. The local steps in between take a tenth of it.
 const FAILOVER_VIEW_MAX_AGE: Duration = Duration::from_secs(1);
+/// Maximum time to observe a server whose postmaster is known not to respond. Each step towards its replacement takes one observation.
+const HUNG_OBSERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Machine {
     /// Abandons the current pass because its inputs are stale, and requests a new one.
@@ -59,9 +61,13 @@ impl Machine {
 
         self.passes.observing_since = now;
         self.passes.job_ended = false;
+        let budget = match self.server.probes.connection {
+            Some(_) => HUNG_OBSERVATION_TIMEOUT,
+            None => self.observation_budget(),
+        };
         actions.push(Action::Observe {
             sent: now,
-            deadline: now + self.observation_budget(),
+            deadline: now + budget,
             slots: true,
         });
     }
