@@ -62,6 +62,21 @@ fn follow_upstream_depends_on_the_tags() {
 }
 
 #[test]
+fn follow_upstream_stays_the_leader_until_the_named_member_has_caught_up() {
+    let world = |position| {
+        World::of("pg2")
+            .tags(json!({"replicatefrom": "pg3"}))
+            .with(|w| {
+                w.cluster.members[1].data.xlog_location = Some(Lsn(500));
+                w.cluster.members[2].data.xlog_location = Some(Lsn(position));
+                w.cluster.members[2].data.replication_state = Some(ReplicationState::Streaming);
+            })
+    };
+    assert_eq!(world(499).step(), Step::Wait);
+    assert_eq!(follows(&world(500).step()), "pg3");
+}
+
+#[test]
 fn follow_upstream_is_the_leader_until_the_named_member_has_its_timeline() {
     // pg1 leads on timeline 2. The result is the upstream of pg2 if it had none before, and if it had pg3.
     let upstreams = |change: fn(&mut MemberData)| {

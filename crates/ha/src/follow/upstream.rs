@@ -61,6 +61,13 @@ fn relays_leader(s: &Situation<'_>, cluster: &Cluster, member: &Member) -> bool 
     if matches!(configured, Some((Upstream::Member { name, .. }, _)) if *name == member.name) {
         return true;
     }
+    // A member that has returned serves nothing until it has caught up. Its key has been written since this member's own.
+    let published = cluster.member(s.me()).and_then(|it| it.data.xlog_location);
+    let follows_leader =
+        matches!(configured, Some((Upstream::Member { name, .. }, _)) if cluster.is_led_by(name));
+    if follows_leader && data.xlog_location < published {
+        return false;
+    }
     // The number alone may belong to another timeline.
     let receives =
         data.replication_state == Some(ReplicationState::Streaming) || data.tags.nostream();
