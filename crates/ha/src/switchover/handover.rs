@@ -30,6 +30,9 @@ use crate::time::Moment;
 /// Maximum time after the stop for the last WAL to pass through a cascade. It allows for one lost request. No member accepts writes
 /// meanwhile.
 const LAST_WAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after a crash in which the WAL after the last commit arrives, if it was sent. A promotion before that would make each member
+/// diverge that has more of it.
+const CRASH_DELAY: Duration = Duration::from_millis(500);
 /// Time after the checkpoint from which another member may replace an unnamed successor. One request to a lost host takes as long.
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time for a former leader to start after a clean shutdown, while no member leads.
@@ -74,14 +77,16 @@ impl Handover {
             optime: final_wal.and_then(FinalWal::optime),
         });
         let is_clean = matches!(final_wal, Some(FinalWal::Checkpoint { .. }));
-        // After an unclean stop, the rules of `/sync` still protect each synchronous commit.
-        let position = match is_clean || !s.sync_is_active(cluster) {
-            true => final_wal.map(FinalWal::end),
-            false => Some(Lsn::ZERO),
-        };
         let is_overdue = self
             .stopped_at
             .is_some_and(|at| s.now.since(at) >= LAST_WAL_TIMEOUT);
+        // If an unclean stop has kept the last commits from the successor, the rules of `/sync` still protect the synchronous ones.
+        let relies_on_sync =
+            !is_clean && s.sync_is_active(cluster) && (final_wal.is_none() || is_overdue);
+        let position = match relies_on_sync {
+            true => Some(Lsn::ZERO),
+            false => final_wal.map(FinalWal::end),
+        };
         let Some(request) = own_request(s, cluster) else {
             // After a failure, this member has removed the request itself.
             let has_failed = position.is_none() || is_overdue;
@@ -118,6 +123,17 @@ impl Handover {
             );
             why.summary("released leader key voluntarily");
             return Ok(Some(release));
+        }
+        if matches!(final_wal, Some(FinalWal::Crash(_)))
+            && let Some(until) = self
+                .stopped_at
+                .map(|at| at + CRASH_DELAY)
+                .filter(|it| s.now < *it)
+        {
+            why.summary(format!(
+                "switchover: waiting until {successor} has the last WAL"
+            ));
+            return Ok(Some(Step::WaitUntil(until)));
         }
         let named = FailoverRequest {
             candidate: Some(successor.clone()),

@@ -130,8 +130,13 @@ fn switchover_position_after_a_crash_is_the_end_of_the_wal() {
     };
     assert_eq!(written(crashed(END.0).step()).handed_over_at, Some(END));
     assert_eq!(crashed(END.0 - 1).step(), CLEARED);
+    let early = crashed(END.0).with(|w| w.memory.handover.as_mut().unwrap().stopped_at = Some(NOW));
+    assert!(matches!(early.step(), Step::WaitUntil(_)));
     let synchronous = crashed(HERE).sync("pg1", &["pg2"]);
     assert_eq!(written(synchronous.step()).candidate, Some("pg2".into()));
+    let recent = Some(NOW - Duration::from_secs(2));
+    let waiting = synchronous.with(|w| w.memory.handover.as_mut().unwrap().stopped_at = recent);
+    assert!(matches!(waiting.step(), Step::WaitUntil(_)));
     let hung = crashed(HERE).with(|w| w.server.probes.disk = Some(Duration::from_secs(9)));
     assert_eq!(
         hung.step(),
