@@ -492,6 +492,11 @@ impl Machine {
         if let Some(catch_up) = &self.memory.catch_up {
             self.passes.next = self.passes.next.min(catch_up.next_pass(now));
         }
+        // The rules give up the stop of a hung server after some seconds.
+        if self.job.is_some() && self.server.probes.connection.is_some() && self.lease.is_held(now)
+        {
+            self.passes.next = self.passes.next.min(now + RETRY);
+        }
         if let Some(at) = self.next_upgrade_pass(now) {
             self.passes.next = self.passes.next.min(at);
         }
