@@ -200,7 +200,7 @@ pub(super) static GROUPS: &[Group] = &[
             "noloadbalance" Flag, Is("false"), Live =>
                 "`GET /replica` returns 503, so load balancers send no queries.";
             "replicatefrom" Text, Unset, Live =>
-                "Name of the member from which this one streams, instead of the leader. It streams from the leader while that member is absent, has diverged, or has not reached the leader's timeline.";
+                "Name of the member from which this one streams, instead of the leader. It streams from the leader while that member is stopped, has diverged, or has not yet caught up.";
             "nosync" Flag, Is("false"), Live =>
                 "This member is never a synchronous standby. Excludes `sync_priority`.";
             "sync_priority" IntegerIn(0, i64::MAX), Is("1"), Live =>
