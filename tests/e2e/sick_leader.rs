@@ -1,8 +1,12 @@
 //! Switchovers in asynchronous mode from a leader that is not healthy, or over a slow link.
 
+use std::process::Stdio;
+
 use anyhow::{Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{ClusterBuilder, Signal, StoreKind, TestCluster, processes, sql, wait_until};
+use primacy_testkit::{
+    ClusterBuilder, Signal, StoreKind, TestCluster, processes, programs, sql, wait_until,
+};
 use serde_json::json;
 
 /// 100 Mbit/s. The padding of a WAL switch then takes more than a second.
@@ -167,4 +171,52 @@ async fn a_switchover_finishes_if_it_is_cancelled_too_late() -> Result<()> {
     ensure!(output.contains("Successfully"), "{output}");
     ensure!(cluster.wait_healthy().await? == new);
     cluster.finish(TestCluster::collect([writer]).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_waits_for_free_inodes_as_root() -> Result<()> {
+    let mut cluster = asynchronous().disks(300).on_network().start().await?;
+    let old = cluster.leader().await?;
+    let port = cluster.agents[old].postgres_port;
+    cluster.network()?.cut_off(old, Some(&[port]))?;
+    sql::execute(port, "CREATE TABLE diverged ()").await?;
+    cluster.agents[old].kill_node().await?;
+    // The crash recovery needs inodes too, and would otherwise keep the rewind from beginning.
+    std::fs::remove_file(cluster.agents[old].data_dir().join("postmaster.pid"))?;
+    let mut recovery = cluster
+        .scratch()
+        .command(programs::postgresql_bin_dir()?.join("postgres"));
+    recovery
+        .args(["--single", "-D"])
+        .arg(cluster.agents[old].data_dir())
+        .arg("postgres");
+    let output = recovery.stdin(Stdio::null()).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    cluster.network()?.heal()?;
+    cluster.wait_new_leader(old).await?;
+    sql::execute(
+        cluster.agents[cluster.leader().await?].postgres_port,
+        "CHECKPOINT",
+    )
+    .await?;
+    cluster.disks[old].exhaust_inodes()?;
+    cluster.start_agent(old)?;
+
+    wait_until(
+        "the rewind to wait",
+        cluster.timing.recovery(),
+        async || {
+            ensure!(
+                cluster.agents[old]
+                    .log()
+                    .contains("the rewind waits for the local disk")
+            );
+            Ok(())
+        },
+    )
+    .await?;
+    cluster.disks[old].free_inodes()?;
+    cluster.wait_healthy().await?;
+    cluster.pass();
+    Ok(())
 }

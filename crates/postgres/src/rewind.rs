@@ -50,7 +50,7 @@ pub struct RewindSource {
 pub enum RewindOutcome {
     /// The data directory can follow the source.
     Rewound,
-    /// The rewind did not start, because the source is not ready. Retry later.
+    /// The rewind did not start, because the source or the local disk is not ready. Retry later.
     SourceNotReady(String),
     /// The rewind failed while the source was unreachable, and the data directory can still be rewound. Retry later.
     SourceLost(String),
@@ -117,6 +117,12 @@ impl Server {
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }
         self.recover_if_crashed(&until).await?;
+        // The commits that the source lacks could not be saved, and pg_rewind would fail halfway.
+        if let Err(error) = self.require_writable_disks().await {
+            return Ok(RewindOutcome::SourceNotReady(format!(
+                "the rewind waits for the local disk: {error}"
+            )));
+        }
         let within = |limit: Duration| until.deadline.min(Instant::now() + limit);
         let found = self
             .find_primary(&source.conninfo, within(QUERIES_TIMEOUT))

@@ -11,12 +11,15 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::Server;
+use crate::{Error, Server};
 
 pub(crate) use self::disks::TABLESPACES_TIMEOUT;
 pub use self::disks::{DiskError, DiskFault, DiskUse};
 pub use self::transactions::Transactions;
 pub(crate) use self::transactions::{SIGNS, Signs};
+
+/// Maximum time to wait for a trial before a checkpoint or a rewind. A full or read-only disk refuses at once.
+const REQUIRED_TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The latest result of each trial, and its time. All are `None` while no postmaster runs.
 #[derive(Clone, Debug, Default)]
@@ -85,8 +88,23 @@ impl Server {
         tokio::join!(self.try_disks(deadline), transactions);
     }
 
-    /// Repeats the trials of the disks now.
-    pub(crate) async fn try_disks(&self, deadline: Instant) {
+    /// Fails if a disk refuses a write now. One that is only slow passes.
+    pub(crate) async fn require_writable_disks(&self) -> Result<(), Error> {
+        self.try_disks(Instant::now() + REQUIRED_TRIAL_TIMEOUT)
+            .await;
+        let trials = self.write_trials().borrow().clone();
+        if self.last_postmaster().is_none() {
+            self.forget_write_trials();
+        }
+        trials.disk_errors().next().map_or(Ok(()), |error| {
+            let (directory, text) = (error.directory.display(), &error.text);
+            Err(Error::NotPossible(format!(
+                "cannot write to {directory}: {text}"
+            )))
+        })
+    }
+
+    async fn try_disks(&self, deadline: Instant) {
         let disks = async {
             let turn = Arc::clone(&self.inner.writes.requested).lock_owned().await;
             let (done, ended) = oneshot::channel::<()>();

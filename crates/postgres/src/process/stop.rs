@@ -387,14 +387,7 @@ impl Server {
     /// A disk cannot be written. The checkpoint would crash the server while clients commit, and standbys could miss those commits. The
     /// shutdown checkpoint fails too, but only after the last session has ended.
     pub async fn shorten_shutdown_checkpoint(&self, deadline: Instant) -> Result<(), Error> {
-        self.try_disks(Instant::now() + REMEMBER_TIMEOUT).await;
-        let trials = self.write_trials().borrow().clone();
-        if let Some(error) = trials.disk_errors().next() {
-            let (directory, text) = (error.directory.display(), &error.text);
-            return Err(Error::NotPossible(format!(
-                "cannot write to {directory}: {text}"
-            )));
-        }
+        self.require_writable_disks().await?;
         let mut previous = Duration::MAX;
         loop {
             let began = Instant::now();
