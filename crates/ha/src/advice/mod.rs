@@ -56,7 +56,8 @@ impl<'a> Wal<'a> {
     fn of(member: &'a Member, cluster: &Cluster) -> Option<Self> {
         let position = member.data.xlog_location?;
         let published = cluster.status.flushed.as_ref().map(|it| it.timeline);
-        let last = published.or(cluster.timeline());
+        // A new primary may have written either key first.
+        let last = published.max(cluster.timeline());
         let own = member.data.timeline.or(last).unwrap_or(Timeline(1));
         let fork = cluster.left_timeline_before(Some(own), position);
         let has_diverged = member.data.may_have_diverged || fork.is_some();
