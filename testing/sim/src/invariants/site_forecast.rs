@@ -103,7 +103,8 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
         world.judged(Invariant::SiteForecast);
         let leader = world.store.leader.as_ref().map(|it| it.value);
         let has_leader = leader.is_some_and(|it| !nodes.contains(&it));
-        let has_commits = world.clients.confirmed_at >= lost_at + IN_FLIGHT;
+        // A site that is only cut off keeps committing on its own standbys until the lease expires.
+        let has_commits = has_leader && world.clients.confirmed_at >= lost_at + IN_FLIGHT;
         if (has_leader, has_commits) != (leads, commits) {
             let text = format!(
                 "{limit:?} after the loss of site {site}, predicted as {survival:?}: leader {has_leader}, commits {has_commits}; {}",
