@@ -57,7 +57,10 @@ impl<K: Keys> Leases<K> {
             Some(lease) if confirms(lease, max_age) => return Ok(true),
             lease => lease.map(|lease| lease.id.clone()),
         };
-        let mut member = self.member.lock().await;
+        // A publication that gets no response keeps this lock beyond `deadline`, and a leader would then demote too late.
+        let Ok(mut member) = self.member.try_lock() else {
+            return Ok(false);
+        };
         let Some((own, _)) = member
             .as_mut()
             .filter(|(own, _)| Some(&own.id) != leaders.as_ref())
