@@ -20,7 +20,8 @@ pub(crate) fn check(world: &mut World) {
     world.judged(Invariant::PublishedFirst);
     // A member with an older disk must not take part in an election, which `no_lost_commit` checks.
     let mut behind = std::mem::take(&mut world.reverts.behind);
-    behind.retain(|node| !world.has_promised(*node));
+    // Until it streams again, a commit that it had confirmed before may still be acknowledged.
+    behind.retain(|node| !world.has_promised(*node) || world.servers[*node].disk.is_reverted);
     world.reverts.behind = behind;
     let counts =
         |node: NodeId| world.servers[node].disk.valid && !world.reverts.behind.contains(&node);
