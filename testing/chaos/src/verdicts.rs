@@ -175,7 +175,8 @@ impl Observations {
                 Some(false)
                     if clients.iter().all(|(_, ledger)| is_steady(ledger, &period))
                         && !has_promotion(direct, &period)
-                        && !self.has_crash(direct, &period) =>
+                        && !self.has_crash(direct, &period)
+                        && !self.has_disk_fault(&period) =>
                 {
                     refute(sample, "all clients committed")
                 }
@@ -216,6 +217,11 @@ impl Observations {
                 && period.contains(&fault.at)
                 && last.is_some_and(|commit| commit.port == i32::from(fault.port))
         })
+    }
+
+    /// Commits wait when the disk of a synchronous standby fails, but its replacement may take less than [`MAX_GAP`].
+    fn has_disk_fault(&self, period: &RangeInclusive<Instant>) -> bool {
+        (self.faults.iter()).any(|it| matches!(it.kind, Kind::Disk(_)) && period.contains(&it.at))
     }
 
     /// Returns when the router's clients began to commit.
