@@ -84,7 +84,7 @@ pub(crate) struct JobContext {
 }
 
 pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
-    match perform(&job, &context).await {
+    match Box::pin(perform(&job, &context)).await {
         Ok(report) => report,
         Err(_) if context.cancel.is_cancelled() => JobReport::Cancelled,
         Err(error @ postgres::Error::SuccessorLags) => {
@@ -247,7 +247,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 _ => stopping.await?,
             };
             if *reason == StopReason::Demotion(DemotionMode::Graceful) && final_wal.is_none() {
-                match server.end_of_commits(within(FINAL_WAL_TIMEOUT)).await {
+                match Box::pin(server.end_of_commits(within(FINAL_WAL_TIMEOUT))).await {
                     Ok(end) => final_wal = end.map(FinalWal::Crash),
                     Err(error) => tracing::debug!("{}", chain(&error)),
                 }
@@ -442,6 +442,7 @@ async fn stop(
         }
         Ok::<_, postgres::Error>(())
     };
+    let preparation = Box::pin(preparation);
     let announcement = async {
         match may_end {
             true => context.stop_policy.unless_withdrawn(preparation).await??,

@@ -175,7 +175,7 @@ impl Server {
         let has_wal = fetch_wal().await.is_ok();
         let earlier_fork =
             self.timeline_with_earlier_fork(&source.conninfo, &history, timeline, &until);
-        match earlier_fork.await {
+        match Box::pin(earlier_fork).await {
             Ok(Some(shared)) => {
                 return Ok(RewindOutcome::Failed(format!(
                     "it would miss changes, because two members created timeline {shared}; reinitialize this member"

@@ -222,7 +222,7 @@ impl Server {
             }
         };
         let watch = HangWatch::new(self, identity, policy);
-        let checkpoints = self.checkpoint_before_signal(&request, &watch);
+        let checkpoints = Box::pin(self.checkpoint_before_signal(&request, &watch));
         policy.unless_withdrawn(checkpoints).await?;
         self.run_before_stop(&request).await;
         announcement.await?;
