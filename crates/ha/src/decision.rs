@@ -58,7 +58,7 @@ pub enum Step {
     Background(BackgroundStep),
     StartJob(Job),
     CancelJob,
-    /// End the running stop, unless PostgreSQL has been told to stop.
+    /// End the running stop, unless PostgreSQL has received its stop signal.
     WithdrawStop,
     Exit(Exit),
 }

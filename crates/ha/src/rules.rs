@@ -353,7 +353,7 @@ rules! {
         remedy: "Repair the member's replication, and repeat the switchover. `primacy failover` accepts the loss of commits.",
     }
     SwitchoverWithdrawn = "switchover.withdrawn" {
-        condition: "A switchover whose request is removed or replaced ends if PostgreSQL has not been told to stop. Otherwise the leader \
+        condition: "A switchover whose request is removed or replaced ends if PostgreSQL has not received its stop signal. Otherwise the leader \
                     writes the request again, and hands the lock over.",
         reason: "After the stop, the handover is the fastest way to a primary.",
         remedy: "If the switchover was not wanted, switch back.",

@@ -88,7 +88,7 @@ pub fn hang_advice(cluster: &Cluster, candidate: Option<&MemberName>) -> Option<
     ))
 }
 
-/// Requests the change, and reports why the leader waits. `cancel` withdraws a switchover until PostgreSQL is told to stop.
+/// Requests the change, and reports why the leader waits. `cancel` withdraws a switchover until PostgreSQL gets its stop signal.
 pub async fn request(
     remote: &Remote,
     target: &Target,

@@ -124,7 +124,7 @@ pub enum Action {
     StartJob(Job),
     /// Cancel the job; still answer with [`Event::JobDone`].
     CancelJob,
-    /// End the running stop with [`crate::JobReport::StopPostponed`], unless PostgreSQL has been told to stop.
+    /// End the running stop with [`crate::JobReport::StopPostponed`], unless PostgreSQL has received its stop signal.
     WithdrawStop,
     /// SIGKILL PostgreSQL's processes at once. The lease is about to end.
     KillNow,

@@ -186,7 +186,7 @@ impl Handover {
         let version = version.or(cluster.empty_failover)?;
         why.record(
             Rule::SwitchoverWithdrawn,
-            "the request was withdrawn after PostgreSQL had been told to stop",
+            "the request was withdrawn after PostgreSQL had received its stop signal",
         );
         why.summary(format!("switchover: handing over to {}", self.successor));
         let text = FailoverRequest::to_json(Some(s.me()), Some(&self.successor), None, None);
@@ -230,7 +230,7 @@ pub(crate) fn decide(
     }
     why.record(
         Rule::SwitchoverWithdrawn,
-        "the request was withdrawn: PostgreSQL continues, unless it has been told to stop",
+        "the request was withdrawn: PostgreSQL continues, unless it has received its stop signal",
     );
     Ok(Some(Step::WithdrawStop))
 }

@@ -154,7 +154,7 @@ async fn is_primary(cluster: &TestCluster, member: usize) -> bool {
     matches!(timeout(QUERY_TIMEOUT, query).await, Ok(Ok(text)) if text == "false")
 }
 
-/// The host loses its power, so no peer is told that its connections have ended.
+/// The host loses its power, so its peers receive no reset of their connections.
 pub(super) async fn lose_host(cluster: &mut TestCluster, member: usize) -> Result<()> {
     cluster.network()?.cut_off(member, None)?;
     cluster.agents[member].kill_node().await
