@@ -235,7 +235,7 @@ pub(crate) fn decide(
     Ok(Some(Step::WithdrawStop))
 }
 
-/// Returns the request that this leader hand its lock over now.
+/// Returns the request for a switchover from this leader, if it is due.
 fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
     let request = cluster.failover.as_ref();
     request.filter(|it| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it))
