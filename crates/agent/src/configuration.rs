@@ -220,7 +220,7 @@ pub(crate) async fn cache(
     deadline: Instant,
 ) -> Result<(), primacy_postgres::Error> {
     let text = json_line(&dynamic.clone().into());
-    server.keep_file(CACHE, text, deadline).await
+    server.own_file(CACHE, text, deadline).await
 }
 
 /// Rewrites and reloads the access rules of a server that rejects the agent. Parameters are not written until the server responds: without

@@ -45,7 +45,9 @@ impl Attempt {
     pub(crate) fn of_step(step: &LocalStep) -> Option<Self> {
         let is_vital = match step {
             LocalStep::ActivateWatchdog { .. } => return None,
-            LocalStep::ChangeSlots(_) | LocalStep::WriteHistory(_) => false,
+            LocalStep::ChangeSlots(_) | LocalStep::WriteHistory(_) | LocalStep::RepairFiles(_) => {
+                false
+            }
             _ => true,
         };
         Some(Attempt {

@@ -64,6 +64,9 @@ pub(crate) async fn perform(
                 .await,
         ),
         LocalStep::LeaveReadOnly => from_server(context.server.leave_read_only(deadline).await),
+        LocalStep::RepairFiles(paths) => {
+            from_server(context.server.repair_files(paths, deadline).await)
+        }
         LocalStep::ResumeReplay => from_server(context.server.resume_replay(deadline).await),
         LocalStep::AbandonBootstrap => from_server(abandon(&context.server, deadline).await),
         LocalStep::ActivateWatchdog { timeout } => {

@@ -13,7 +13,8 @@ use crate::rules::Rule;
 use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
 use crate::server::{
-    failed_start, foreign_start, hang, in_flight, process_absent, read_only, starting,
+    changed_files, failed_start, foreign_start, hang, in_flight, process_absent, read_only,
+    starting,
 };
 use crate::situation::{Situation, StoreView};
 use crate::{
@@ -165,6 +166,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     };
     if matches!(step, Step::Wait | Step::WaitUntil(_))
         && let Some(step) = new_store::publish_configuration(s, cluster, why)
+            .or_else(|| changed_files::repair(s, cluster, why))
     {
         return Ok(step);
     }

@@ -131,6 +131,8 @@ pub enum LocalStep {
     Reconnect,
     /// Make the next start of the stopped primary read-only, unless an agent performs it.
     LeaveReadOnly,
+    /// Put back what the agent has written into these files.
+    RepairFiles(Vec<std::path::PathBuf>),
     /// Resume a replay that PostgreSQL paused.
     ResumeReplay,
     /// Open the watchdog device, with this timeout.

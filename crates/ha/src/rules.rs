@@ -771,6 +771,13 @@ rules! {
         reason: "It is not known whether the data belongs to this cluster.",
         remedy: "Check whether `pg_controldata` works, and the permissions of the data directory.",
     }
+    DataRepairFiles = "data.repair-files" {
+        condition: "If another program changes or deletes a file that the agent has written for a running server, the agent puts its content \
+                    back. Edited access rules stay. In maintenance mode, only a standby's connection to its upstream is repaired.",
+        reason: "The change would otherwise end replication or archiving, at once or at the next restart. An operator may have edited \
+                 `pg_hba.conf` to keep clients out.",
+        remedy: "Change the settings with `primacy edit-config`, and exclude the named files from other tools.",
+    }
     DataRepairKeys = "data.repair-keys" {
         condition: "Missing or damaged `/initialize` and `/config` keys are written again from what this member knows, and so is `/sync` after `store recover`.",
         reason: "Members cannot join, and the configuration cannot be changed, without these keys.",

@@ -61,9 +61,9 @@ pub use role::{Role, State};
 pub use salvage::{LostCommits, Promotion, SalvageLimits, Saved};
 pub use secret::Secret;
 pub use server::{
-    ControlData, ControlState, DataDirectory, ForeignStart, Observation, PostmasterIdentity,
-    Process, Readiness, ReplicationSlot, SlotKind, StandbyConnection, WalReceiver, WalSender,
-    WalStatus, parse_server_version,
+    ChangedFile, ControlData, ControlState, DataDirectory, FileChange, ForeignStart, Observation,
+    PostmasterIdentity, Process, Readiness, ReplicationSlot, SlotKind, StandbyConnection,
+    WalReceiver, WalSender, WalStatus, parse_server_version,
 };
 pub use slot::slot_name;
 pub use status::{ArchivedWal, FlushedWal, Status};

@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use jiff::Timestamp;
 
@@ -47,6 +48,10 @@ pub struct Observation {
     pub archive_failure: Option<String>,
     /// The order in which the standby should try the hosts of its upstream, if that has several.
     pub upstream_hosts: Option<Vec<(String, u16)>>,
+    /// The files of a running server that differ from what the agent has written.
+    pub changed_files: Vec<ChangedFile>,
+    /// When `ALTER SYSTEM` has last written `postgresql.auto.conf`.
+    pub altered_at: Option<SystemTime>,
     /// The watchdog device is there and writable.
     pub watchdog_usable: bool,
     /// The results of the background probes.
@@ -61,6 +66,23 @@ pub struct ForeignStart {
     pub config_file: PathBuf,
     /// An agent has started this data before.
     pub was_managed: bool,
+}
+
+/// A file that another program has changed, deleted, or made unusable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangedFile {
+    pub path: PathBuf,
+    pub change: FileChange,
+}
+
+/// What the change of a file affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileChange {
+    /// What makes the server a standby of its upstream: a recovery setting, the password, or `standby.signal`.
+    Replication,
+    /// `pg_hba.conf` or a similar file has other rules. An operator may be keeping clients out on purpose.
+    EditedRules,
+    Other,
 }
 
 /// The state of the data directory.

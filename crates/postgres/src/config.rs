@@ -3,6 +3,7 @@
 pub(crate) mod files;
 pub(crate) mod hba_quotes;
 pub(crate) mod listening;
+pub(crate) mod own_files;
 pub(crate) mod pgpass;
 pub(crate) mod recovery;
 pub(crate) mod replace_file;

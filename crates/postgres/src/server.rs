@@ -36,6 +36,8 @@ pub(crate) struct Inner {
     reloads: watch::Sender<u64>,
     /// Held while the configuration files are planned and written, so that an older plan never replaces a newer one.
     pub(crate) writing: tokio::sync::Mutex<()>,
+    /// Held while these files are compared with what was written.
+    pub(crate) comparing: Arc<tokio::sync::Mutex<()>>,
     pub(crate) session: Session,
     /// The latest probe results.
     pub(crate) probes: Mutex<Probes>,
@@ -47,6 +49,9 @@ pub(crate) struct Inner {
 pub(crate) struct Memory {
     /// Recovery settings last written to the configuration file; `None` when this agent wrote none yet.
     pub(crate) recovery: Option<IndexMap<String, String>>,
+    pub(crate) own_files: crate::config::own_files::OwnFiles,
+    /// The result of the last comparison with `own_files`. Each pass of the HA loop repeats it.
+    pub(crate) changed_files: Vec<primacy_model::ChangedFile>,
     /// The timeline that the standby follows instead of the latest one.
     pub(crate) fixed_timeline: Option<Timeline>,
     pub(crate) host_order: Option<crate::sql::host_order::HostOrder>,
@@ -136,6 +141,7 @@ impl Server {
                 disk: Arc::new(Semaphore::new(DISK_THREADS)),
                 reloads: watch::Sender::default(),
                 writing: tokio::sync::Mutex::default(),
+                comparing: Arc::default(),
                 session: Session::default(),
                 probes: Mutex::default(),
                 writes: Writes::default(),

@@ -589,7 +589,7 @@ struct Symptoms {
     own_problems: [Option<ProblemKind>; 2],
     site_problems: Vec<String>,
     key_versions: [Option<Version>; 2],
-    counts: [usize; 5],
+    counts: [usize; 6],
     conditions: Vec<bool>,
 }
 
@@ -620,6 +620,7 @@ impl Symptoms {
                     .iter()
                     .filter(|it| it.keeps_failing())
                     .count(),
+                server.changed_files.len(),
                 cluster::observed_slots(status).len(),
                 super::subscriptions::asynchronous_writers(status).len(),
             ],

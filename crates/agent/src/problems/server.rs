@@ -8,7 +8,9 @@ use primacy_config::GucMap;
 use primacy_config::problems::{archive_unset, no_rewind};
 use primacy_config::scalar::same_setting;
 use primacy_model::link::{self, Links};
-use primacy_model::{Problem, ProblemKind, Readiness, State, readable_size};
+use primacy_model::{
+    ChangedFile, FileChange, Problem, ProblemKind, Readiness, State, readable_size,
+};
 use primacy_postgres::services::OtherService;
 use primacy_postgres::{
     Archiver, DiskSpace, LoginError, LoginFailure, LoginRole, Server, Settings, Survey,
@@ -43,6 +45,7 @@ pub(super) fn problems(
     findings.process(server, disk);
     findings.logins(server);
     findings.found.extend(other_files(status));
+    findings.changed_files();
     findings.recovery();
     findings.consumers();
     findings.archive(server, survey);
@@ -328,6 +331,28 @@ impl Findings<'_> {
         }
         if let Some((running, installed)) = server.pending_update() {
             self.report(ProblemKind::Outdated, format!("PostgreSQL {running} runs on {name}, {installed} is installed. Run `primacy restart {} --rolling --pending`", status.scope));
+        }
+    }
+
+    /// Reports the changes that the agent does not undo. A repair that fails is a failing step.
+    fn changed_files(&mut self) {
+        let Self { status, name, .. } = *self;
+        for ChangedFile { path, change } in &status.observation.changed_files {
+            let outlook = match change {
+                FileChange::EditedRules => format!(
+                    "overwrites it at its next change of the configuration, which a failover also causes. To keep the rules, add them with \
+                     `primacy edit-config`. To undo the edit, run `primacy reload {}`",
+                    status.scope
+                ),
+                _ if status.global.pause => {
+                    "repairs it when maintenance mode ends, at the latest".into()
+                }
+                _ => continue,
+            };
+            let path = path.display();
+            let text = format!("someone has changed {path} on {name}. The agent {outlook}");
+            let problem = Problem::new(ProblemKind::ChangedFile, name, text);
+            self.found.push(problem.about(&path.to_string()));
         }
     }
 

@@ -9,7 +9,8 @@ use crate::time::Moment;
 /// The connection of a standby to its upstream.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FollowProgress {
-    /// The upstream that was configured last, and the postmaster that has read it.
+    /// The upstream that was configured last, and the postmaster that has read it. A change of the configuration or an `ALTER SYSTEM`
+    /// clears it. That suffices, because [data.repair-files] undoes each other change of the files.
     pub configured: Option<(Upstream, PostmasterIdentity)>,
     /// When the standby was last made to connect at once.
     pub reconnected_at: Option<Moment>,

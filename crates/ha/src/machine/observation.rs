@@ -174,7 +174,9 @@ impl Machine {
         if (observation.former_primary || is_a_primarys(&observation)) && !memory.start.copied {
             memory.divergence.saw_files_of_a_primary();
         }
-        if observation.archive_failure != self.server.archive_failure
+        // A setting of `ALTER SYSTEM` stays in effect after its reset, until the next reload.
+        if observation.altered_at != self.server.altered_at
+            || observation.archive_failure != self.server.archive_failure
             || observation.upstream_hosts != self.server.upstream_hosts
         {
             memory.follow.configured = None;

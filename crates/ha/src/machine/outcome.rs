@@ -163,6 +163,9 @@ impl Machine {
                 self.memory.promotion.history_failed_at = (!done).then_some(now);
             }
             Step::Local(LocalStep::Reconnect) => self.memory.follow.reconnected_at = Some(now),
+            Step::Local(LocalStep::RepairFiles(_)) => {
+                self.memory.start.files_repaired_at = Some(now)
+            }
             Step::Local(LocalStep::LeaveReadOnly) => self.memory.start.left_read_only = true,
             Step::Local(LocalStep::Seal(version)) => {
                 if let Some(seal) = &mut self.memory.seal.promise {

@@ -461,6 +461,7 @@ impl Machine {
             LocalStep::Seal(_)
             | LocalStep::SetSynchronousStandbyNames(_)
             | LocalStep::ChangeSlots(_)
+            | LocalStep::RepairFiles(_)
             | LocalStep::Follow(_) => self.observation_budget(),
             LocalStep::CopyWal { .. } => 2 * self.observation_budget(),
             LocalStep::AbandonBootstrap => self.global.retry_timeout * 2,

@@ -1,5 +1,6 @@
 //! The local PostgreSQL server: its data, its start, and its failures.
 
+pub(crate) mod changed_files;
 mod crash;
 pub(crate) mod data;
 pub(crate) mod final_wal;

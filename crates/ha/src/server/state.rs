@@ -47,6 +47,8 @@ pub struct StartProgress {
     pub copied: bool,
     /// The agent is about to exit, and has tried to make the next start of its stopped primary read-only.
     pub left_read_only: bool,
+    /// When the agent last tried to repair changed files.
+    pub files_repaired_at: Option<Moment>,
 }
 
 /// What every start of a standby must observe, whichever job it is part of.

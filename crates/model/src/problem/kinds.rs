@@ -124,7 +124,7 @@ kinds! {
         => "To discard all commits after the target, run `primacy failover --candidate` with this member before you start the others. To keep them, start the others.";
     LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
         => "On that member's host, run the command in the text as `postgres`, in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
-    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots and the history."
+    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots, the history, and the repair of a changed file."
         => "Correct what the error in the text names. The agent keeps trying.";
     Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
         => "The log of the agent contains the reason.";
@@ -133,6 +133,8 @@ kinds! {
         => "The text names the remedy for PostgreSQL's error. Usually, correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
     InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
         => "Correct the line that the text names.";
+    ChangedFile "postgres.changed-file" Warning: "Someone has changed a file that the agent writes, and the agent has left the change in place. It does so for edited access rules, and in maintenance mode. The change is lost when the agent writes the file again."
+        => "To keep the change, make it with `primacy edit-config`. To undo it, run `primacy reload`, or end maintenance mode.";
     UnusableFile "postgres.unusable-file" Warning: "PostgreSQL cannot use a file or a directory that the next start, copy, or rewind needs. A check finds it."
         => "Correct the owner or the mode of what the text names. Move it out of the data directory only if it is not one of PostgreSQL's files.";
     StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."

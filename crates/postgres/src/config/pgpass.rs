@@ -43,14 +43,66 @@ fn escape(field: &str) -> String {
 
 /// Writes the password file with mode 0600, unless it is already private and has this content. Returns whether it changed.
 pub(crate) fn write(path: &Path, content: &str) -> io::Result<bool> {
-    let private = |path: &Path| {
-        std::fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 == 0)
-    };
-    if private(path) && std::fs::read(path).is_ok_and(|present| present == content.as_bytes()) {
+    if is_private(path) && std::fs::read(path).is_ok_and(|present| present == content.as_bytes()) {
         return Ok(false);
     }
-    replace(path, content.as_bytes(), 0o600)?;
+    create(path, content.as_bytes())?;
     Ok(true)
+}
+
+/// Puts these lines first, and keeps the others. The agents of two clusters may share the file, and would otherwise undo each other's repair.
+pub(crate) fn add(path: &Path, lines: &str) -> io::Result<()> {
+    let present = std::fs::read(path).unwrap_or_default();
+    let is_own = |line: &[u8]| {
+        lines
+            .lines()
+            .any(|own| own.as_bytes() == line.trim_ascii_end())
+    };
+    let others = present.split_inclusive(|byte| *byte == b'\n');
+    let others = others.filter(|line| !is_own(line)).flatten().copied();
+    create(path, &Vec::from_iter(lines.bytes().chain(others)))
+}
+
+fn create(path: &Path, content: &[u8]) -> io::Result<()> {
+    // A cleaner may have removed the directory too. The write reports an error.
+    let _ = path.parent().map(std::fs::create_dir_all);
+    replace(path, content, 0o600)
+}
+
+/// libpq ignores a file that others can access.
+fn is_private(path: &Path) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 == 0)
+}
+
+/// Returns whether libpq would take its passwords from these lines. It uses the first line that matches.
+pub(crate) fn provides(path: &Path, lines: &str) -> bool {
+    if lines.is_empty() {
+        return true;
+    }
+    let present = crate::read_lossy(path).unwrap_or_default();
+    let is_first = |own: &str| {
+        let (wanted, mut present) = (key(own), present.lines());
+        let matches = |line: &&str| {
+            let key = key(line);
+            let mut pairs = key.iter().zip(&wanted);
+            // A physical replication connection looks up the database `replication`.
+            key.len() == 4
+                && pairs.all(|(a, b)| *a == "*" || a == b || (*a, *b) == ("replication", "*"))
+        };
+        present.find(matches) == Some(own)
+    };
+    is_private(path) && lines.lines().all(is_first)
+}
+
+/// Returns the host, port, database, and user of a line, with their escapes.
+fn key(line: &str) -> Vec<&str> {
+    let mut is_escaped = false;
+    let is_separator = |char: char| {
+        let ends = char == ':' && !is_escaped;
+        is_escaped = char == '\\' && !is_escaped;
+        ends
+    };
+    line.split(is_separator).take(4).collect()
 }
 
 /// Creates a temporary password file for one command. Dropping the result removes the file.
@@ -92,6 +144,31 @@ mod tests {
         assert_eq!(lines(&target, &Credentials::default()), "");
         let two_lines: Conninfo = "host='a\n*' port=5".parse().unwrap();
         assert_eq!(lines(&two_lines, &credentials("u", "p")), "");
+    }
+
+    #[test]
+    fn a_repair_wins_over_other_lines_and_keeps_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, own) = (directory.path().join("gone/pgpass"), "\\:\\:1:5:*:u:p\n");
+        assert!(provides(&path, "") && !provides(&path, own));
+        for (other, shadows) in [
+            ("*:*:*:u:wrong\n", true),
+            ("\\:\\:1:5:replication:u:wrong\n", true),
+            ("\\:\\:1:6:*:u:other\n", false),
+            ("*:*:app:u:other\n", false),
+            ("*\n", false),
+        ] {
+            write(&path, &format!("{other}{own}")).unwrap();
+            assert_eq!(provides(&path, own), !shadows, "{other}");
+            add(&path, own).unwrap();
+            assert!(provides(&path, own), "{other}");
+            assert_eq!(
+                std::fs::read_to_string(&path).unwrap(),
+                format!("{own}{other}")
+            );
+        }
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        assert!(!provides(&path, own));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::config::files::{mode_of, write_if_changed};
 use crate::config::recovery::quote;
@@ -100,8 +100,7 @@ impl Server {
             return Ok(());
         };
         let late = || Error::deadline(format!("the change of {name}"));
-        let writing = timeout_at(deadline, self.inner.writing.lock()).await;
-        let _writing = writing.map_err(|_| late())?;
+        let _writing = self.lock_files(deadline).await?;
         let path = self.settings().config_file();
         self.disk("writing the configuration file", deadline, move || {
             let file = std::fs::OpenOptions::new().append(true).open(&path);

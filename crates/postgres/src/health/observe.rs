@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use primacy_model::{
@@ -11,6 +12,7 @@ use primacy_model::{
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::config::files::AUTO_CONF;
 use crate::data::backup_label::is_backup;
 use crate::data::copy_marker;
 use crate::data::read_only;
@@ -21,9 +23,12 @@ use crate::process::{foreign_start, postmaster};
 use crate::promoting::AWAITS_READER;
 use crate::{Error, Server, Settings, archive, promoting, restore};
 
+/// Maximum time to read a few small files, some of which are on other disks than the data. No decision may wait longer for them.
+const COMPARISON_TIMEOUT: Duration = Duration::from_millis(500);
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObserveOptions {
-    /// Include replication slots.
+    /// Include replication slots, and compare the agent's files again. Only the HA loop needs that.
     pub slots: bool,
 }
 
@@ -44,6 +49,7 @@ struct Files {
     newer_copy: bool,
     former_primary: bool,
     asked_to_promote: bool,
+    altered_at: Option<SystemTime>,
     /// Free bytes on the disk of `pg_wal`.
     free_for_wal: Option<u64>,
 }
@@ -86,6 +92,7 @@ impl Server {
                 newer_copy: false,
                 former_primary: false,
                 asked_to_promote: false,
+                altered_at: None,
                 free_for_wal: None,
             },
             Err(error) => {
@@ -107,6 +114,7 @@ impl Server {
             diverged: files.diverged,
             newer_copy: files.newer_copy,
             former_primary: files.former_primary,
+            altered_at: files.altered_at,
             upstream_hosts: self.memory(|memory| {
                 memory.host_order.take_if(|_| !files.recovery_signal);
                 memory.host_order.as_ref().map(|it| it.responding_hosts())
@@ -157,6 +165,18 @@ impl Server {
                     observation.probes.refused_logins = self.refused_logins();
                 }
             }
+        }
+        if matches!(observation.process, Process::Running(_))
+            && observation.data_directory == DataDirectory::Valid
+        {
+            if options.slots {
+                let wal = observation.wal.as_ref();
+                let is_standby = wal.map_or(files.recovery_signal, |it| !it.is_primary());
+                let soon = deadline.min(Instant::now() + COMPARISON_TIMEOUT);
+                self.look_for_changed_files(is_standby && !files.asked_to_promote, soon)
+                    .await;
+            }
+            observation.changed_files = self.memory(|memory| memory.changed_files.clone());
         }
         if observation.wal.is_none()
             && observation.data_directory == DataDirectory::Valid
@@ -250,6 +270,11 @@ fn read_files(settings: &Settings, last: Option<PostmasterIdentity>) -> Files {
         newer_copy: WalMarker::NewerCopy.is_set(data_dir),
         former_primary: WalMarker::FormerPrimary.is_set(data_dir),
         asked_to_promote,
+        altered_at: (data_dir
+            .join(AUTO_CONF)
+            .metadata()
+            .and_then(|it| it.modified()))
+        .ok(),
         free_for_wal: Some(archive::free(&data_dir.join("pg_wal")).unwrap_or(0)),
     }
 }

@@ -47,6 +47,7 @@ impl Server {
         // The comparison must work without a session. `wal_receiver_timeout` then ends the receiver.
         let _ = self.leave_lost_host(deadline).await;
         let wanted = standby_settings(&settings, &self.as_started(target), major);
+        self.restore_standby_signal(deadline).await?;
         let data_dir = settings.data_dir.clone();
         let standby = move || Ok(data_dir.join("standby.signal").exists());
         if !self
@@ -170,20 +171,13 @@ impl Server {
         deadline: Instant,
     ) -> Result<bool, Error> {
         let settings = self.settings();
-        let Some(primary) = &target.primary else {
-            return Ok(false);
-        };
-        let wanted = pgpass::lines(primary, &settings.replication);
-        let path = settings.pgpass.clone();
-        self.disk("reading the password file", deadline, move || {
-            let present = std::fs::read(path).unwrap_or_default();
-            let is_present = |line: &str| {
-                let mut lines = present.split(|byte| *byte == b'\n');
-                lines.any(|present| present == line.as_bytes())
-            };
-            Ok(!wanted.lines().all(is_present))
-        })
-        .await
+        let lines = |primary| pgpass::lines(primary, &settings.replication);
+        let wanted = target.primary.as_ref().map(lines).unwrap_or_default();
+        // An agent that adopts a standby writes nothing, but must notice a later loss of the file.
+        self.memory(|memory| memory.own_files.passwords.clone_from(&wanted));
+        let differs = move || Ok(!pgpass::provides(&settings.pgpass, &wanted));
+        self.disk("reading the password file", deadline, differs)
+            .await
     }
 }
 

@@ -63,7 +63,10 @@ impl World {
                     world.step(task, Event::StepDone(StepOutcome::Done))
                 });
             }
-            LocalStep::ChangeSlots(_) | LocalStep::LeaveReadOnly | LocalStep::ResumeReplay => {
+            LocalStep::ChangeSlots(_)
+            | LocalStep::LeaveReadOnly
+            | LocalStep::RepairFiles(_)
+            | LocalStep::ResumeReplay => {
                 let delay = self.millis(1, 20);
                 self.agent_after(task, delay, move |world| {
                     world.step(task, Event::StepDone(StepOutcome::Done))

@@ -1,3 +1,4 @@
+mod changed_files;
 mod crash;
 mod foreign_start;
 mod hang;
