@@ -8,7 +8,7 @@ use crate::tests::world::{NOW, World};
 use crate::{LocalStep, Rule, Step};
 
 #[test]
-fn data_repair_files() {
+fn data_repair_files_by_role_and_pause() {
     let paused = |world: World| world.with(|w| w.global.pause = true);
     let (primary, standby) = (|| World::of("pg1"), || World::of("pg2"));
     let just_repaired = |w: &mut World| w.memory.start.files_repaired_at = Some(NOW);
