@@ -32,7 +32,8 @@ use jiff::Timestamp;
 use primacy_config::{GlobalConfig, TimingLimits};
 use primacy_model::{Cluster, JournalKind, Observation, Process, State, Tags, Version};
 
-use self::state::{Callbacks, Heartbeat, LogState, Passes, Publication, StoreRead};
+use self::callbacks::Callbacks;
+use self::state::{Heartbeat, LogState, Passes, Publication, StoreRead};
 use crate::decision::{Job, LogLevel, Step};
 use crate::failsafe::requests::PromiseRequests;
 use crate::lease::deadlines::KILL_MARGIN;
@@ -105,7 +106,6 @@ pub struct Machine {
     pub(crate) published: Publication,
     /// What was logged and recorded last, so that it is not repeated.
     pub(crate) log: LogState,
-    /// Which callbacks are due.
     pub(crate) callbacks: Callbacks,
 }
 
@@ -164,13 +164,12 @@ impl Machine {
         let mut actions = Vec::new();
         let lease = self.lease;
         self.take(event, now, wall, &mut actions);
-        let calls = |action: &Action| matches!(action, Action::Callback(..));
-        self.callbacks.has_run |= actions.iter().any(calls);
         self.note_false_alarm(now, wall, &mut actions);
         self.keep_lease(now, wall, &mut actions);
         self.record_changes(now, wall, &mut actions);
         self.set_fence(now, &mut actions);
         self.keep_watchdog(now, &mut actions);
+        self.announce(now, &mut actions);
         if self.pass == Pass::Idle && (self.passes.rerun_requested || now >= self.passes.next) {
             self.begin_pass(now, &mut actions);
         }
@@ -257,9 +256,6 @@ impl Machine {
                 // An observation that began before a job ended could show the state from before the job.
                 if !self.passes.job_ended {
                     self.absorb(*observation, now);
-                    if self.server.wal.is_some() && self.job.is_none() {
-                        self.call_waiting(actions);
-                    }
                 }
                 if let Pass::Gathering { server, .. } = &mut self.pass {
                     *server = true;
@@ -359,9 +355,7 @@ impl Machine {
             Event::JobDone(report) => {
                 self.record_job(&report, now, wall, actions);
                 let unentitled = self.restarts_primary() && !self.may_start_primary(now);
-                let job = self.job.as_ref().map(|job| job.job.clone());
                 self.job_done(report, now, actions);
-                self.announce_first_start(job.as_ref(), actions);
                 if unentitled && self.server.process.is_alive() {
                     actions.push(Action::KillNow);
                 }
@@ -369,7 +363,7 @@ impl Machine {
             Event::PostmasterChanged | Event::StandbyDisconnected => {
                 self.passes.rerun_requested = true
             }
-            Event::Doubted(is_doubted) => self.announce_doubt(is_doubted, now, wall, actions),
+            Event::Doubted(is_doubted) => self.note_doubt(is_doubted, now, wall, actions),
             Event::Fence(state) => {
                 let text = match state {
                     FenceState::Fired => Some("the fence killed PostgreSQL: the lease had ended"),

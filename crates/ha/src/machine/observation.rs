@@ -287,13 +287,13 @@ impl Machine {
 }
 
 /// Returns whether the control file shows a primary's data. A base backup does not count, because it has its source's control file.
-fn is_a_primarys(observation: &Observation) -> bool {
+pub(super) fn is_a_primarys(observation: &Observation) -> bool {
     let control = observation.control.as_ref();
     control.is_some_and(|control| control.state.is_a_primarys()) && !observation.backup_label
 }
 
 /// Returns whether the job, rather than the observation, determines the server's state.
-fn determines_state(job: &Job) -> bool {
+pub(super) fn determines_state(job: &Job) -> bool {
     !matches!(
         job,
         Job::Promote

@@ -7,7 +7,7 @@ use primacy_config::SynchronousMode;
 use primacy_model::{Process, Role, State};
 
 use super::pass::is_safe_on_cached_view;
-use super::{Action, Answer, CallbackEvent, JobReport, Machine, StepOutcome};
+use super::{Action, Answer, JobReport, Machine, StepOutcome};
 use crate::bootstrap::state::BootstrapPhase;
 use crate::decision::{
     DemotionMode, Exit, Job, LocalStep, LogLevel, Step, StopReason, StoreStep, Upstream,
@@ -299,6 +299,7 @@ impl Machine {
         };
         self.passes.rerun_requested = true;
         self.passes.job_ended = true;
+        self.callbacks.note_report(&job, &report);
         if let JobReport::Failed(reason) | JobReport::RestartRefused(reason) = &report {
             actions.push(Action::Log(
                 LogLevel::Error,
@@ -376,7 +377,6 @@ impl Machine {
                     self.memory.promotion.attempts += 1;
                     self.memory.role = Role::Promoted;
                     self.memory.divergence.promoted();
-                    actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Primary));
                 }
                 JobReport::PrePromoteFailed => {
                     self.memory.promotion.pre_promote_failed_at = Some(now)
@@ -405,7 +405,6 @@ impl Machine {
         actions: &mut Vec<Action>,
     ) {
         let restart = matches!(job, Job::Restart { .. });
-        let was_demoted = self.memory.role == Role::Demoted;
         self.memory.sync_withdrawn_at = None;
         let answer = match report {
             JobReport::Started {
@@ -432,17 +431,6 @@ impl Machine {
                     Job::Start { .. } => self.memory.role = Role::Replica,
                     _ => {}
                 }
-                let event = match job {
-                    Job::Restart { .. } => CallbackEvent::OnRestart,
-                    _ if was_demoted && self.memory.joined => CallbackEvent::OnRoleChange,
-                    _ => CallbackEvent::OnStart,
-                };
-                if self.memory.joined || event != CallbackEvent::OnStart {
-                    self.callbacks.when_ready = Some(event);
-                }
-                if ready {
-                    self.call_waiting(actions);
-                }
                 if ready {
                     Answer::Done
                 } else {
@@ -454,7 +442,7 @@ impl Machine {
                 Answer::Failed
             }
             _ => {
-                self.lost_by_a_failed_start(actions);
+                self.lost_by_a_failed_start();
                 self.memory.start.failed_at = Some(now);
                 self.memory.state = if restart {
                     State::RestartFailed
@@ -466,13 +454,6 @@ impl Machine {
         };
         if restart && let Some(id) = self.restart_reply.take() {
             actions.push(Action::Reply { id, answer });
-        }
-    }
-
-    /// Runs the callback that was waiting for the server to accept connections.
-    pub(crate) fn call_waiting(&mut self, actions: &mut Vec<Action>) {
-        if let Some(event) = self.callbacks.when_ready.take() {
-            actions.push(Action::Callback(event, self.memory.role.for_callbacks()));
         }
     }
 
@@ -521,10 +502,6 @@ impl Machine {
             return;
         };
         self.memory.state = State::Stopped;
-        actions.push(Action::Callback(
-            CallbackEvent::OnStop,
-            self.memory.role.for_callbacks(),
-        ));
         match reason {
             StopReason::Demotion(mode) => {
                 self.memory.role = Role::Demoted;

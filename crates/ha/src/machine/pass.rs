@@ -6,9 +6,7 @@ use jiff::Timestamp;
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, SyncState};
 
-use super::{
-    Action, CallbackEvent, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX,
-};
+use super::{Action, Machine, Pass, RACE_VIEW_LIMIT, RENEWAL_RETRY, RETRY, STEPS_IN_A_ROW_MAX};
 use crate::bootstrap::state::BootstrapPhase;
 use crate::decide::decide;
 use crate::decision::{BackgroundStep, LocalStep, LogLevel, Step, StoreStep};
@@ -237,7 +235,7 @@ impl Machine {
         self.look_for_triggers();
         self.compare_with_store();
         self.compare_with_leader(now);
-        self.name_standby_leader(actions);
+        self.name_standby_leader();
         self.compare_with_remote(now);
         self.remember_wal(actions);
         self.remember_newer_copy(actions);
@@ -504,11 +502,6 @@ impl Machine {
         let healthy = self.server.wal.is_some() && self.view.is_some() && self.job.is_none();
         if healthy && !self.memory.joined && self.memory.bootstrapping.is_none() {
             self.memory.joined = true;
-            let calls = |action: &Action| matches!(action, Action::Callback(..));
-            if !self.callbacks.has_run && !actions.iter().any(calls) {
-                let role = self.memory.role.for_callbacks();
-                actions.push(Action::Callback(CallbackEvent::OnStart, role));
-            }
         }
         if let Some(promise) = &self.memory.failsafe.promise
             && now < promise.until

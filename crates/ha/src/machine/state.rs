@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{FailoverRequest, MemberData, MemberName, Role, State, Status, Timeline};
 
-use super::action::{CallbackEvent, FenceOrder};
+use super::action::FenceOrder;
 use super::rate_limiter::RateLimiter;
 use crate::decision::LogLevel;
 use crate::lease::short::ShortLease;
@@ -104,17 +104,6 @@ pub(crate) struct LogState {
     pub(crate) slot_problems: Vec<String>,
     /// The last logged failure of a step, and its time.
     pub(crate) last_failure: Option<(String, Moment)>,
-}
-
-/// Which callbacks are due.
-#[derive(Debug, Default)]
-pub(crate) struct Callbacks {
-    /// A callback has run since the agent started.
-    pub(crate) has_run: bool,
-    /// This agent has created the standby cluster.
-    pub(crate) made_standby_cluster: bool,
-    /// The callback for a server that was started but is not ready.
-    pub(crate) when_ready: Option<CallbackEvent>,
 }
 
 /// The state that was last recorded.

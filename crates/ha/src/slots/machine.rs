@@ -6,7 +6,7 @@ use primacy_model::{Observation, Process, SlotKind};
 
 use super::state::{PrimaryConsumers, SlotFindings, SlotsProgress};
 use crate::decision::{BackgroundStep, Job, LogLevel};
-use crate::machine::{Action, CallbackEvent, JobReport, Machine, PrimarySlots};
+use crate::machine::{Action, JobReport, Machine, PrimarySlots};
 use crate::slots as rules;
 use crate::time::Moment;
 
@@ -153,10 +153,6 @@ impl Machine {
         self.memory.sync_withdrawn_at = None;
         // Otherwise the server runs as before, or the next pass starts it.
         if matches!(report, JobReport::Started { .. }) {
-            actions.push(Action::Callback(
-                CallbackEvent::OnStop,
-                self.memory.role.for_callbacks(),
-            ));
             self.memory.slots.stuck.clear();
             self.memory.slots.findings.without_wal.clear();
             self.memory.pending_restart = None;

@@ -4,7 +4,7 @@ use primacy_model::{Role, Status};
 
 use crate::decision::{DemotionMode, Job};
 use crate::lease::state::Lease;
-use crate::machine::{Action, CallbackEvent, Machine};
+use crate::machine::{Action, Machine};
 use crate::server::final_wal::FinalWal;
 
 impl Machine {
@@ -20,7 +20,7 @@ impl Machine {
 
     /// Gives a server in recovery the standby leader role while it leads a standby cluster. Roles do not change while the store is
     /// unreachable.
-    pub(crate) fn name_standby_leader(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn name_standby_leader(&mut self) {
         let recovering = self
             .server
             .wal
@@ -37,11 +37,9 @@ impl Machine {
             Role::StandbyLeader if !self.leads() => Role::Replica,
             _ => return,
         };
-        if !recovering || !settled {
-            return;
+        if recovering && settled {
+            self.memory.role = role;
         }
-        self.memory.role = role;
-        self.announce_standby_role(role, actions);
     }
 
     fn leads(&self) -> bool {
@@ -51,10 +49,9 @@ impl Machine {
     }
 
     /// Marks a leader as demoted if its server fails to start.
-    pub(crate) fn lost_by_a_failed_start(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn lost_by_a_failed_start(&mut self) {
         if self.leads() && matches!(self.memory.role, Role::Primary | Role::StandbyLeader) {
             self.memory.role = Role::Demoted;
-            actions.push(Action::Callback(CallbackEvent::OnRoleChange, Role::Demoted));
         }
     }
 

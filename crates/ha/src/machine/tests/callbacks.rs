@@ -1,14 +1,14 @@
-//! Callbacks from the start of an agent on, as Patroni 4.1 calls them.
+//! The order of the callbacks, which is that of Patroni 4.1 wherever Patroni calls one.
 
 use std::time::Duration;
 
-use CallbackEvent::{OnRoleChange, OnStart};
-use Role::{Primary, Replica, StandbyLeader};
-use primacy_model::{ControlState, Role};
+use CallbackEvent::{OnRoleChange, OnStart, OnStop};
+use Role::{Demoted, Primary, Replica, StandbyLeader};
+use primacy_model::{ControlState, DataDirectory, MemberData, Role};
 
 use crate::tests::driver::Driver;
 use crate::tests::world::{self, World};
-use crate::{Action, CallbackEvent};
+use crate::{Action, CallbackEvent, Comparison};
 
 const CYCLE: Duration = Duration::from_secs(11);
 
@@ -63,11 +63,102 @@ fn callbacks_after_every_kind_of_start() {
     ] {
         let mut driver = Driver::starting(world);
         driver.pass_time(3 * CYCLE, |_| false);
-        let call = |action: &Action| match action {
-            Action::Callback(event, role) => Some((*event, *role)),
-            _ => None,
-        };
-        let called: Vec<_> = driver.seen.iter().filter_map(call).collect();
-        assert_eq!(called, expected, "{situation}");
+        assert_eq!(calls(&driver), expected, "{situation}");
     }
+}
+
+/// The leader has run its `on_start`. Then its server is gone, and pg2 takes the lock.
+#[test]
+fn a_leader_releases_its_address_however_it_loses_server_and_lock() {
+    type Change = fn(&mut Driver);
+    fn without_data(driver: &mut Driver, data: DataDirectory) {
+        driver.die();
+        (driver.server.data_directory, driver.server.control) = (data, None);
+    }
+    fn pause(driver: &mut Driver, is_on: bool) {
+        let config = driver.cluster.config.as_mut().expect("a configuration");
+        config.value.insert("pause".into(), is_on.into());
+        config.version.0 += 1;
+        driver.pass_time(CYCLE, |_| false);
+    }
+    let demoted = &[(OnRoleChange, Demoted), (OnRoleChange, Replica)][..];
+    let rows: [(&str, Change, &[_], &[_]); 6] = [
+        (
+            "a lost control file",
+            |it| without_data(it, DataDirectory::Foreign(String::new())),
+            &[(OnRoleChange, Replica)],
+            &[],
+        ),
+        (
+            "an unreadable directory",
+            |it| without_data(it, DataDirectory::Unreadable(String::new())),
+            &[(OnRoleChange, Replica)],
+            &[],
+        ),
+        (
+            "a server that ends with its lock",
+            |it| {
+                it.die();
+                it.cluster.leader = Some(world::leader("pg2"))
+            },
+            demoted,
+            &[],
+        ),
+        (
+            "a stop by hand",
+            |it| {
+                pause(it, true);
+                it.die()
+            },
+            &[],
+            &demoted[..1],
+        ),
+        (
+            "an ordinary demotion",
+            |it| it.cluster.leader = Some(world::leader("pg2")),
+            &[(OnStop, Primary), (OnRoleChange, Replica)],
+            &[],
+        ),
+        (
+            "a demotion with a rewind",
+            |it| {
+                it.comparison = Comparison::Diverged;
+                it.cluster.leader = Some(world::leader("pg2"))
+            },
+            &[
+                (OnStop, Primary),
+                (OnRoleChange, Demoted),
+                (OnRoleChange, Replica),
+            ],
+            &[],
+        ),
+    ];
+    for (situation, change, at_once, with_successor) in rows {
+        let mut driver = Driver::leading();
+        let [first, second, ..] = &mut driver.cluster.members[..] else {
+            unreachable!()
+        };
+        second.data = MemberData {
+            api_url: second.data.api_url.take(),
+            conn_url: second.data.conn_url.take(),
+            ..first.data.clone()
+        };
+        driver.pass_time(CYCLE, |_| false);
+        driver.seen.clear();
+        change(&mut driver);
+        driver.pass_time(2 * CYCLE, |_| false);
+        assert_eq!(calls(&driver), at_once, "{situation}");
+        driver.seen.clear();
+        driver.cluster.leader = Some(world::leader("pg2"));
+        driver.pass_time(2 * CYCLE, |_| false);
+        assert_eq!(calls(&driver), with_successor, "{situation}");
+    }
+}
+
+fn calls(driver: &Driver) -> Vec<(CallbackEvent, Role)> {
+    let call = |action: &Action| match action {
+        Action::Callback(event, role) => Some((*event, *role)),
+        _ => None,
+    };
+    driver.seen.iter().filter_map(call).collect()
 }
