@@ -14,6 +14,7 @@ impl Machine {
     pub fn data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
         self.reason_to_keep_data(scope)
             .or_else(|| self.half_rewound_problem(scope))
+            .or_else(|| self.unusable_data_problem(scope))
             .or_else(|| self.reset_problem(scope))
             .or_else(|| self.restore_problem(scope))
             .or_else(|| self.lost_wal_problem(scope))
@@ -43,6 +44,27 @@ impl Machine {
         let me = &self.local.name;
         let text = format!("{me} is not started: {cause}. Run `primacy reinit {scope} {me}`");
         Some((ProblemKind::Diverged, text))
+    }
+
+    fn unusable_data_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {
+        let server = &self.server;
+        let cause = match &server.data_directory {
+            DataDirectory::Foreign(cause) | DataDirectory::Unreadable(cause) => cause,
+            _ if server.control.is_some() && server.system_identifier.is_none() => {
+                "global/pg_control is corrupt"
+            }
+            _ => return None,
+        };
+        // `pg_upgrade` renames the control file.
+        if self.job.is_some() || server.process.is_alive() || server.upgrade.marker().is_some() {
+            return None;
+        }
+        let me = &self.local.name;
+        let text = format!(
+            "{me} is not started: {cause}. Check the volume and the permissions of its data directory. If that data is lost, and \
+             another member is the leader, run `primacy reinit {scope} {me}`"
+        );
+        Some((ProblemKind::StartFailed, text))
     }
 
     fn reset_problem(&self, scope: &str) -> Option<(ProblemKind, String)> {

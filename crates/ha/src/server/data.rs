@@ -18,6 +18,10 @@ pub(crate) fn data_directory(
 ) -> Option<Step> {
     let reason = match &s.server.data_directory {
         DataDirectory::Valid => return None,
+        // The control file is gone. The server may still commit, so it must stop before another member can lead.
+        DataDirectory::Foreign(text) if s.server.process.is_alive() && !s.global.pause => {
+            Some(text)
+        }
         DataDirectory::Foreign(text) => {
             why.record(
                 Rule::DataNotPostgresql,
@@ -114,6 +118,9 @@ pub(crate) fn system_identifier(
             Some(_) => format!("system ID is invalid, {} needs to be reinitialized", s.me()),
             None => "waiting for the control file to be read".into(),
         });
+        if s.server.control.is_some() && !s.server.process.is_alive() && cluster.is_led_by(s.me()) {
+            return Some(Step::Store(StoreStep::ReleaseLeader { optime: None }));
+        }
         return Some(Step::Wait);
     };
     match &cluster.initialize {

@@ -21,7 +21,7 @@ use crate::data::wal_marker::WalMarker;
 use crate::process::postmaster::ListenAddresses;
 use crate::process::{foreign_start, postmaster};
 use crate::promoting::AWAITS_READER;
-use crate::{Error, Server, Settings, archive, promoting, restore};
+use crate::{CommandError, Error, Server, Settings, archive, promoting, restore};
 
 /// Maximum time to read a few small files, some of which are on other disks than the data. No decision may wait longer for them.
 const COMPARISON_TIMEOUT: Duration = Duration::from_millis(500);
@@ -197,6 +197,12 @@ impl Server {
                     }
                     observation.system_identifier = control.data.system_identifier.clone();
                     observation.control = Some(control.data);
+                }
+                // No server starts with such a file, so a leader must give way.
+                Err(error @ Error::Command(CommandError::Failed { .. }))
+                    if observation.process == Process::Absent =>
+                {
+                    observation.data_directory = DataDirectory::Unreadable(error.to_string());
                 }
                 Err(error) => tracing::warn!("{error}"),
             }

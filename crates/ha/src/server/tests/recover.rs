@@ -135,6 +135,24 @@ fn data_not_postgresql_is_never_changed() {
     assert_eq!(world.because(Rule::DataNotPostgresql), Step::Wait);
 }
 
+#[test]
+fn data_missing_control_file_stops_the_primary_before_it_gives_way() {
+    let foreign = |w: &mut World| {
+        w.server.data_directory = DataDirectory::Foreign("no control file".into());
+        w.server.wal = None;
+    };
+    let step = World::of("pg1").with(foreign).because(Rule::DataMissing);
+    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    let stopped = || World::of("pg1").stopped(ControlState::InProduction);
+    let release = Step::Store(StoreStep::ReleaseLeader { optime: None });
+    assert_eq!(
+        stopped().with(foreign).because(Rule::DataNotPostgresql),
+        release
+    );
+    let corrupt = stopped().with(|w| w.server.system_identifier = None);
+    assert_eq!(corrupt.because(Rule::DataUnreadableIdentifier), release);
+}
+
 /// The data of an interrupted pg_rewind is never started, promoted, or rewound. It is replaced only if configured or requested.
 #[test]
 fn divergence_rewind_interrupted_data_is_not_used() {
