@@ -93,7 +93,6 @@ impl Server {
         while !session.query(&sql, deadline).await?.is_empty() {
             sleep(SIGNAL_INTERVAL).await;
         }
-        // A reload interrupts PostgreSQL's wait between two connection attempts.
-        self.reload(deadline).await
+        self.wake(deadline).await
     }
 }

@@ -85,8 +85,7 @@ impl Server {
             let _ = timeout_at(deadline, postmaster::postmaster_death(receiver)).await;
             sleep(EXIT_DELAY).await;
         }
-        // A reload interrupts PostgreSQL's wait between two connection attempts.
-        self.reload(deadline).await
+        self.wake(deadline).await
     }
 }
 

@@ -277,12 +277,16 @@ impl Server {
 
     /// Signals the postmaster to reload its configuration files.
     pub async fn reload(&self, deadline: Instant) -> Result<(), Error> {
+        self.wake(deadline).await?;
+        self.reloaded();
+        Ok(())
+    }
+
+    /// Interrupts a standby's wait between two connection attempts. That takes a reload, but it changes nothing, so `on_reload` does not run.
+    pub(crate) async fn wake(&self, deadline: Instant) -> Result<(), Error> {
         let identity = self.running(deadline).await?;
         match self.signal(identity, Signal::HUP)? {
-            true => {
-                self.reloaded();
-                Ok(())
-            }
+            true => Ok(()),
             false => Err(Error::NotPossible("PostgreSQL is not running".into())),
         }
     }
