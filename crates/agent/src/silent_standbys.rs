@@ -148,7 +148,6 @@ pub(crate) fn watched_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
         && status.state == State::Running
         && status.global.synchronous_mode != SynchronousMode::Off
         && !status.global.standby_silence_timeout.is_zero()
-        && !status.global.pause
         && StandbyWatch::is_needed(cluster, &status.observation);
     is_needed.then_some(cluster)
 }

@@ -54,8 +54,7 @@ impl World {
         } = self.nodes[node].agent.as_mut()?;
         let (cluster, _) = machine.view()?;
         let leads = machine.lease().is_held(now) && self.servers[node].answers();
-        if !leads || machine.global().pause || !StandbyWatch::is_needed(cluster, machine.server().0)
-        {
+        if !leads || !StandbyWatch::is_needed(cluster, machine.server().0) {
             return None;
         }
         let has_ended = standbys.record(connections, now);
