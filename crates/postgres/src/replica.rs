@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::places::linked_directories;
 use crate::config::pgpass;
+use crate::data::copy_marker;
 use crate::data::transfer::{self, Transfer};
 use crate::data::unfinished::Unfinished;
 use crate::data::volumes::Volume;
@@ -154,7 +155,8 @@ impl Server {
         let mut attempt = 1;
         loop {
             self.wipe_data_directory(until.deadline).await?;
-            self.record_places(places.clone(), until.deadline).await?;
+            self.record_places(places.clone(), self.own_label(), until.deadline)
+                .await?;
             let error = match self
                 .run_base_backup(source, request.progress.as_ref(), until)
                 .await
@@ -178,6 +180,13 @@ impl Server {
             }
             self.check_volume(volume).await?;
         }
+    }
+
+    /// Returns the label by which the copy marker recognizes the base backup, unless the operator has configured another.
+    fn own_label(&self) -> Option<&'static str> {
+        let arguments = &self.settings().basebackup_options.arguments;
+        let is_configured = arguments.iter().any(|it| it.starts_with("--la"));
+        (!is_configured).then_some(copy_marker::LABEL)
     }
 
     async fn run_base_backup(
@@ -215,6 +224,7 @@ impl Server {
             .arg(format!("--pgdata={}", settings.data_dir.display()))
             .args(["-X", "stream"])
             .arg(format!("--dbname={dsn}"))
+            .args(self.own_label().map(|label| format!("--label={label}")))
             .args(&options)
             .kerberos(&settings)
             .c_locale();
@@ -262,7 +272,7 @@ impl Server {
         // `keep_data` also applies with `no_params`. Patroni ignores it in that case and wipes the data.
         if !method.keep_data {
             self.wipe_data_directory(until.deadline).await?;
-            self.record_places(places, until.deadline).await?;
+            self.record_places(places, None, until.deadline).await?;
         } else if let Err(error) = self.record_change(until.deadline).await {
             tracing::warn!("if the agent ends during this copy, reinitialize the member: {error}");
         }

@@ -22,6 +22,14 @@ pub(crate) fn is_backup(data_dir: &Path) -> bool {
     path.exists() && !(is_exclusive() && data_dir.join("postmaster.pid").exists())
 }
 
+/// Returns the label of a base backup on which no server has run. The file that pg_rewind writes has none.
+pub(crate) fn of_unused_backup(data_dir: &Path) -> Option<String> {
+    let text = read_lossy(data_dir.join("backup_label")).ok()?;
+    let mut lines = text.split_inclusive('\n');
+    let label = lines.find_map(|line| line.strip_prefix("LABEL: ")?.strip_suffix('\n'))?;
+    (!data_dir.join("postmaster.opts").exists()).then(|| label.to_owned())
+}
+
 /// Returns where the recovery of a base backup begins, from the line `START WAL LOCATION: 0/2000028 (file 000000010000000000000002)`.
 pub(crate) fn start_of_backup(data_dir: &Path) -> Option<LocalPosition> {
     let label = read_lossy(data_dir.join("backup_label")).ok()?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use crate::config::files;
+use crate::data::backup_label;
 use crate::{Error, Server};
 
 /// An operation that has started and not finished.
@@ -20,7 +21,20 @@ pub(crate) enum Unfinished {
 
 impl Unfinished {
     pub(crate) fn is_marked(self, data_dir: &Path) -> bool {
-        self.marker(data_dir).exists()
+        self.marker(data_dir).exists() && !self.is_outdated(data_dir)
+    }
+
+    /// Returns whether an operator has replaced the half-rewound data with a base backup.
+    fn is_outdated(self, data_dir: &Path) -> bool {
+        self == Unfinished::Rewind && backup_label::of_unused_backup(data_dir).is_some()
+    }
+
+    /// Removes a marker that does not belong to the data. After a start, the data would no longer show that.
+    pub(crate) fn unmark_if_outdated(self, data_dir: &Path) -> Result<(), Error> {
+        match self.is_outdated(data_dir) {
+            true => self.unmark(data_dir),
+            false => Ok(()),
+        }
     }
 
     /// `/var/lib/postgresql/15/main.bootstrap`

@@ -35,7 +35,7 @@ impl Server {
             refuse_while_used(data_dir, last)?;
             let recorded = copy_marker::recorded(data_dir)?;
             // Write the marker first, so that the remains of an interrupted wipe are not mistaken for a cluster.
-            if let Err(error) = copy_marker::record(data_dir, &recorded) {
+            if let Err(error) = copy_marker::record(data_dir, &recorded, Some(copy_marker::LABEL)) {
                 tracing::warn!(
                     "if the agent ends before the data is deleted, delete the rest by hand: {error}"
                 );
@@ -356,7 +356,7 @@ mod tests {
         create_dir_all(data_dir.join("global")).unwrap();
         write(data_dir.join("global/pg_control"), "x").unwrap();
         assert_eq!(data_directory(&data_dir), DataDirectory::Valid);
-        copy_marker::record(&data_dir, &[]).unwrap();
+        copy_marker::record(&data_dir, &[], None).unwrap();
         remove_control_file(&data_dir).unwrap();
         assert!(matches!(
             data_directory(&data_dir),

@@ -22,6 +22,7 @@ use crate::config::working_settings::set_start_error;
 use crate::data::backup_label::is_backup;
 use crate::data::control::ControlFile;
 use crate::data::read_only;
+use crate::data::unfinished::Unfinished;
 use crate::data::wal_marker::WalMarker;
 use crate::process::arguments::{RaisedParameter, arguments, config_file_argument};
 use crate::process::command::{Run, is_withheld};
@@ -346,6 +347,7 @@ impl Server {
         let standby = target.is_some();
         let signal = self
             .disk("writing the signal file", deadline, move || {
+                Unfinished::Rewind.unmark_if_outdated(&data_dir)?;
                 let standby_signal = data_dir.join("standby.signal");
                 let recovery_signal = data_dir.join("recovery.signal");
                 let was_left = read_only::is_left(&data_dir);

@@ -80,6 +80,7 @@ impl Server {
     pub(super) async fn record_places(
         &self,
         mut places: Vec<PathBuf>,
+        label: Option<&'static str>,
         deadline: Instant,
     ) -> Result<(), Error> {
         let data_dir = self.settings().data_dir.clone();
@@ -87,7 +88,7 @@ impl Server {
             places.retain(|path| is_empty(path) || is_new_file_system(path));
             // The copy reports a directory that cannot be created.
             let _ = data_dir.parent().map(std::fs::create_dir_all);
-            let recorded = record(&data_dir, &places);
+            let recorded = record(&data_dir, &places, label);
             Ok((places, recorded))
         };
         let (places, recorded) = self.disk("recording directories", deadline, record).await?;
@@ -109,7 +110,7 @@ impl Server {
     /// Notes that a method which keeps the data begins to change it.
     pub(super) async fn record_change(&self, deadline: Instant) -> Result<(), Error> {
         let data_dir = self.settings().data_dir.clone();
-        let change = move || record(&data_dir, &recorded(&data_dir)?);
+        let change = move || record(&data_dir, &recorded(&data_dir)?, None);
         self.disk("recording a copy", deadline, change).await
     }
 
