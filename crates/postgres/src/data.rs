@@ -1,6 +1,7 @@
 //! The data directory, its control file, and its markers.
 
 pub(crate) mod backup_label;
+pub(crate) mod certificates;
 pub(crate) mod control;
 pub(crate) mod copy_marker;
 pub(crate) mod directories;

@@ -79,6 +79,8 @@ impl Server {
         if let Err(error) = self.keep_unarchived_wal(&until).await {
             tracing::warn!("cannot look for WAL that waits for the archive: {error}");
         }
+        self.keep_certificates(Instant::now() + FILES_TIMEOUT)
+            .await?;
         let mut failure = Error::NotPossible(NO_METHOD.into());
         for method in self.methods(&request) {
             if request.source.is_none() && !method.no_leader {
@@ -111,6 +113,7 @@ impl Server {
                     let soon = Instant::now() + FILES_TIMEOUT;
                     // A method with `keep_data` has repaired any damage from an interrupted rewind.
                     self.mark_finished(Unfinished::Rewind, soon).await?;
+                    self.restore_certificates(soon).await;
                     // The marker also covers these files. Another copy would not cure an error in them.
                     let restored = self.restore_backups(soon).await;
                     self.forget_places(soon).await.and(restored)?;

@@ -192,6 +192,7 @@ impl Server {
             return Err(Error::Cancelled { what });
         }
         self.recover_if_crashed(&until).await?;
+        self.keep_certificates(until.deadline).await?;
         let data_dir = self.settings().data_dir.clone();
         let changed_modes = self
             .disk("making files writable", until.deadline, move || {
@@ -241,6 +242,7 @@ impl Server {
         .await?;
         let writes = writes.into_inner();
         if run.is_ok() || !writes {
+            self.restore_certificates(soon).await;
             self.mark_finished(Unfinished::Rewind, soon).await?;
         }
         let error = match run {

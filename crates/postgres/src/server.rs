@@ -101,6 +101,8 @@ pub(crate) struct Memory {
     pub(crate) remembered: Option<PostmasterIdentity>,
     /// The content of that file. It outlasts a rewind or a new copy of the data directory.
     pub(crate) working_settings: Option<WorkingSettings>,
+    /// The certificates that a rewind or a clone is replacing.
+    pub(crate) certificates: Vec<crate::data::certificates::KeptCertificate>,
     /// A postmaster that is older than the installed programs: its release, and theirs.
     pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
     pub(crate) archive_gaps: Vec<crate::ArchiveGap>,

@@ -134,25 +134,37 @@ fn access_rules(leader: &Profile, candidate: &Profile) -> Option<String> {
     })
 }
 
-/// Returns the names that only the leader's certificate has. Names of single hosts are expected, if the candidate has as many.
+/// Returns the names that only the leader's certificate has, or the leader's own name in place of the candidate's. Names of single hosts are
+/// expected, if the candidate has as many.
 fn certificate(leader: &Profile, candidate: &Profile) -> Option<String> {
     let (ours, theirs) = (
         leader.certificate_names.as_ref()?,
         candidate.certificate_names.as_ref()?,
     );
     let label = |name: &str| name.split('.').next().unwrap_or_default().to_lowercase();
+    let is_own = |name: &str, own: &Profile| match name.parse::<std::net::IpAddr>() {
+        Ok(_) => own.addresses.contains(name),
+        Err(_) => own.addresses.iter().any(|it| label(it) == label(name)),
+    };
+    // A clone has the files of its source.
+    if let Some(name) = theirs
+        .iter()
+        .find(|it| is_own(it, leader) && !super::is_local(it))
+        && !(theirs.iter())
+            .any(|it| it.starts_with("*.") || is_own(it, candidate) && !super::is_local(it))
+    {
+        return Some(format!(
+            "PostgreSQL's certificate is for the leader's host {name}, and not for its own"
+        ));
+    }
     let only = |names: &BTreeSet<String>, others: &BTreeSet<String>, own: &Profile| {
-        let is_own = |name: &str| match name.parse::<std::net::IpAddr>() {
-            Ok(_) => own.addresses.contains(name),
-            Err(_) => own.addresses.iter().any(|it| label(it) == label(name)),
-        };
         let has_wildcard = |name: &str| {
             name.split_once('.')
                 .is_some_and(|(_, domain)| others.contains(&format!("*.{domain}")))
         };
         names
             .difference(others)
-            .filter(|it| !is_own(it) && !has_wildcard(it))
+            .filter(|it| !is_own(it, own) && !has_wildcard(it))
             .cloned()
             .collect_vec()
     };
@@ -279,6 +291,17 @@ mod tests {
                 names(&["db2.example"]),
                 "PostgreSQL's certificate is not valid for db.example",
             ),
+            (
+                names(&["db1.example"]),
+                names(&["db1.example"]),
+                "PostgreSQL's certificate is for the leader's host db1.example, and not for its own",
+            ),
+            (
+                names(&["db1.example", "db2.example"]),
+                names(&["db1.example", "db2.example"]),
+                "",
+            ),
+            (names(&["db.example"]), names(&["db.example"]), ""),
         ] {
             let profile = |document: &Value, number: u8| Profile {
                 addresses: [format!("db{number}"), format!("10.0.0.{number}")].into(),

@@ -37,6 +37,12 @@ pub(crate) struct WorkingSettings {
     parameters: BTreeMap<String, Value>,
 }
 
+impl WorkingSettings {
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        Some(&self.parameters.get(name)?.base)
+    }
+}
+
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Value {
     /// In the parameter's base unit, as `postgres -C` prints it.

@@ -342,6 +342,8 @@ impl Server {
         deadline: Instant,
     ) -> Result<Vec<RaisedParameter>, Error> {
         self.kill_leftovers(deadline).await?;
+        // They are from a rewind or a clone that has not taken place, and would be outdated by the next one.
+        self.memory(|memory| memory.certificates.clear());
         let settings = self.settings();
         let data_dir = settings.data_dir.clone();
         let standby = target.is_some();
