@@ -4,6 +4,7 @@ mod archive;
 mod check;
 mod commands;
 mod disks;
+mod drift;
 mod incidents;
 mod jobs;
 mod lost_commits;
