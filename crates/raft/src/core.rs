@@ -18,6 +18,7 @@ use crate::command::{Action, Answer, Command};
 use crate::config::node_id;
 use crate::contacts::{CALLER_MAX_AGE, Contacts};
 use crate::disk::{Disk, DiskError, PersistentState};
+use crate::elections::Elections;
 use crate::faults::Faults;
 use crate::handshake::Identity;
 use crate::level;
@@ -86,6 +87,7 @@ pub(crate) struct Incarnation {
     pub(crate) replica: Replica,
     /// Set once the member has joined.
     pub(crate) raft: OnceLock<Raft>,
+    pub(crate) elections: Arc<Elections>,
     /// The members according to the file when it was opened.
     pub(crate) membership: Option<Membership>,
 }
@@ -97,6 +99,7 @@ impl Incarnation {
             disk,
             replica,
             raft: OnceLock::new(),
+            elections: Arc::default(),
         }))
     }
 }

@@ -61,6 +61,9 @@ pub(crate) struct Disk {
     writing: Mutex<()>,
     /// The start of the write that is in progress.
     write_began: Mutex<Option<Instant>>,
+    /// The time that tests add to each write.
+    #[cfg(test)]
+    pub(crate) write_delay: Mutex<Duration>,
     /// The error of the first failed write. redb refuses all later ones.
     failure: OnceLock<String>,
     /// `None` after closing. Remaining users then get errors, and the file lock is released.
@@ -196,6 +199,8 @@ impl Disk {
             changes: Mutex::default(),
             writing: Mutex::default(),
             write_began: Mutex::default(),
+            #[cfg(test)]
+            write_delay: Mutex::default(),
             failure: OnceLock::new(),
             db: RwLock::new(Some(db)),
         };
@@ -580,6 +585,8 @@ impl Disk {
     ) -> Result<T, DiskError> {
         let _writing = self.writing.lock();
         *self.write_began.lock() = Some(Instant::now());
+        #[cfg(test)]
+        std::thread::sleep(*self.write_delay.lock());
         let written = self.with(work);
         *self.write_began.lock() = None;
         written.inspect_err(|error| {

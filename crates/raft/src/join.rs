@@ -519,7 +519,7 @@ pub(crate) async fn recover(core: Arc<Core>, raft: Raft) {
     match disk.recovered() {
         Ok(()) => {
             core.recovering.store(false, Ordering::Relaxed);
-            raft.runtime_config().elect(true);
+            core.incarnation().elections.allow();
             tracing::info!("raft: {} has caught up and votes", core.addr);
         }
         Err(error) => core.set_obstacle(Some(error.to_string())),

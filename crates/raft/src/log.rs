@@ -6,19 +6,22 @@ use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{AnyError, Entry, EntryPayload, StorageIOError};
+use tokio::time::Instant;
 
 use crate::disk::{Disk, DiskError};
+use crate::elections::Elections;
 use crate::types::{Group, LogId, StorageError, Vote};
 
 /// This member's log. Reads are short and mostly cached. Writes wait for the disk, so they run on a blocking thread.
 #[derive(Clone)]
 pub(crate) struct Log {
     disk: Arc<Disk>,
+    elections: Arc<Elections>,
 }
 
 impl Log {
-    pub(crate) fn new(disk: Arc<Disk>) -> Self {
-        Log { disk }
+    pub(crate) fn new(disk: Arc<Disk>, elections: Arc<Elections>) -> Self {
+        Log { disk, elections }
     }
 }
 
@@ -63,10 +66,12 @@ impl RaftLogStorage<Group> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let vote = *vote;
+        let (vote, began) = (*vote, Instant::now());
         blocking(&self.disk, move |disk| disk.save_vote(&vote))
             .await
-            .map_err(|error| StorageIOError::write_vote(error).into())
+            .map_err(StorageIOError::write_vote)?;
+        self.elections.saved(&vote, began);
+        Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {

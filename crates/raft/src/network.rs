@@ -13,6 +13,7 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::{AnyError, BasicNode, LogId};
 use tokio::time::Instant;
 
+use crate::elections::{Elections, VOTE_TIMEOUT};
 use crate::message::{Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
 use crate::replica::Replica;
@@ -28,6 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) replica: Replica,
+    pub(crate) elections: Arc<Elections>,
 }
 
 /// Sends Raft requests to one member.
@@ -35,6 +37,7 @@ pub(crate) struct PeerClient {
     addr: String,
     peers: Arc<Peers>,
     replica: Replica,
+    elections: Arc<Elections>,
     /// The last entry of an append whose response has not arrived.
     unconfirmed: Option<LogId<u64>>,
 }
@@ -54,6 +57,7 @@ impl RaftNetworkFactory<Group> for Network {
             addr: node.addr.clone(),
             peers: self.peers.clone(),
             replica: self.replica.clone(),
+            elections: self.elections.clone(),
             unconfirmed: None,
         }
     }
@@ -145,14 +149,19 @@ impl RaftNetwork<Group> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse, RPCError<u64, BasicNode, RaftError<u64>>> {
+        let (own_log, began) = (rpc.last_log_id, Instant::now());
+        let option = RPCOption::new(VOTE_TIMEOUT);
         let request = Request::Vote {
             group: self.replica.group(),
             rpc,
         };
         match self.ask(Lane::Raft, &request, &option).await? {
-            Reply::Voted(response) => Ok(response),
+            Reply::Voted(response) => {
+                self.elections.answered(&response, own_log, began);
+                Ok(response)
+            }
             _ => Err(unexpected().into()),
         }
     }

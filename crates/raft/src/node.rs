@@ -413,12 +413,13 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
     let fatal = |error: &dyn std::error::Error| RaftError::Core {
         reason: error.to_string(),
     };
-    let config = library_config(timings, !core.recovering.load(Ordering::Relaxed))?;
+    let config = library_config(timings)?;
     let network = Network {
         peers: core.peers.clone(),
         replica: incarnation.replica.clone(),
+        elections: incarnation.elections.clone(),
     };
-    let log = Log::new(incarnation.disk.clone());
+    let log = Log::new(incarnation.disk.clone(), incarnation.elections.clone());
     let raft = Raft::new(
         node_id(&core.addr),
         Arc::new(config),
@@ -429,6 +430,10 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
     .await
     .map_err(|error| fatal(&error))?;
     incarnation.raft.get_or_init(|| raft.clone());
+    incarnation.elections.attach(&raft);
+    if !core.recovering.load(Ordering::Relaxed) {
+        incarnation.elections.allow();
+    }
     if may_create
         && !core.recovering.load(Ordering::Relaxed)
         && !raft.is_initialized().await.map_err(|error| fatal(&error))?
@@ -450,10 +455,7 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
 
 /// Before an election, openraft waits for a lease of `election_timeout_max` plus a random election timeout. Halving the configured values
 /// puts the total between their mean and `max_timeout`.
-pub(crate) fn library_config(
-    timings: RaftTimings,
-    enable_elect: bool,
-) -> Result<Config, RaftError> {
+pub(crate) fn library_config(timings: RaftTimings) -> Result<Config, RaftError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: "primacy".into(),
@@ -465,7 +467,8 @@ pub(crate) fn library_config(
         max_in_snapshot_log_to_keep: KEEP_ENTRIES,
         replication_lag_threshold: SNAPSHOT_AFTER,
         install_snapshot_timeout: 10_000,
-        enable_elect,
+        // See `Elections`.
+        enable_elect: false,
         ..Config::default()
     }
     .validate()

@@ -31,7 +31,7 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
         let Ok(vote) = leading.map(|metrics| metrics.vote) else {
             return;
         };
-        match take_over(&raft).await {
+        match take_over(&raft, vote).await {
             Some(epoch) => {
                 tracing::info!("raft: {} is the leader of the store", core.addr);
                 *core.lock_epoch() = Some(epoch);
@@ -47,7 +47,8 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
     }
 }
 
-async fn take_over(raft: &Raft) -> Option<LeaderEpoch> {
+/// Begins a leader epoch. The entry may take long on slow disks, and a copy would only delay it, so only a new vote ends the wait.
+async fn take_over(raft: &Raft, vote: Vote) -> Option<LeaderEpoch> {
     let group = crate::lineage::new_name();
     let command = Command {
         reign: 0,
@@ -55,8 +56,12 @@ async fn take_over(raft: &Raft) -> Option<LeaderEpoch> {
         action: Action::Lead { group },
         level: 0,
     };
-    let written = tokio::time::timeout(PROPOSAL_TIMEOUT, raft.client_write(command)).await;
-    match written.ok()?.ok()?.data {
+    let mut metrics = raft.server_metrics();
+    let written = tokio::select! {
+        written = raft.client_write(command) => written,
+        _ = metrics.wait_for(|it| it.state != ServerState::Leader || it.vote != vote) => return None,
+    };
+    match written.ok()?.data {
         // Start the clock after the entry was applied, so that it never overestimates elapsed time.
         Answer::Led { reign: epoch, now } => Some(LeaderEpoch {
             index: epoch,

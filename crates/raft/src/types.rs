@@ -1,9 +1,10 @@
 //! Type definitions for openraft.
 
-use openraft::{BasicNode, Entry, TokioRuntime};
+use openraft::{BasicNode, Entry};
 
 use crate::command::{Answer, Command};
 use crate::machine::State;
+use crate::runtime::Runtime;
 
 openraft::declare_raft_types!(
     pub(crate) Group:
@@ -13,7 +14,7 @@ openraft::declare_raft_types!(
         Node = BasicNode,
         Entry = Entry<Group>,
         SnapshotData = State,
-        AsyncRuntime = TokioRuntime,
+        AsyncRuntime = Runtime,
 );
 
 pub(crate) type Raft = openraft::Raft<Group>;

@@ -18,7 +18,7 @@ impl StoreBuilder<Group, Log, Replica, TempDir> for Fresh {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(dir.path(), "a:1", &["a:1".into()]).unwrap());
         let replica = Replica::load(disk.clone()).unwrap();
-        Ok((dir, Log::new(disk), replica))
+        Ok((dir, Log::new(disk, Default::default()), replica))
     }
 }
 

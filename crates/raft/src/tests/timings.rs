@@ -18,7 +18,7 @@ const TIMINGS: RaftTimings = RaftTimings {
 
 #[test]
 fn the_consensus_library_has_the_configured_timings() {
-    let config = library_config(TIMINGS, true).unwrap();
+    let config = library_config(TIMINGS).unwrap();
     let reported = (
         config.heartbeat_interval,
         config.election_timeout_min,
@@ -39,8 +39,48 @@ async fn a_silent_member_is_awaited_for_the_configured_time() {
 }
 
 mod full {
-    use super::super::{TestGroup, get, set};
+    use std::time::Duration;
+
+    use super::super::{TestGroup, eventually, get, set};
     use crate::machine::MAX_ITEM_BYTES;
+
+    /// Stops the leader, and waits for its successor. Each write of the two other members takes this long. With `is_second_behind`, the
+    /// second of them is missing an entry, so only the first can win.
+    async fn elect(write_millis: [u64; 2], is_second_behind: bool) {
+        let mut group = TestGroup::started(3).await;
+        group.wait_for_level().await;
+        let old = group.wait_for_leader().await;
+        let others = [(old + 1) % 3, (old + 2) % 3];
+        if is_second_behind {
+            group.cut(others[1], true);
+            set(&*group.store(old), "/k", "1").await;
+        }
+        for (member, millis) in others.into_iter().zip(write_millis) {
+            let disk = &group.node(member).core().incarnation().disk;
+            *disk.write_delay.lock() = Duration::from_millis(millis);
+        }
+        for member in 0..3 {
+            group.cut(member, true);
+        }
+        group.stop(old).await;
+        for member in others {
+            group.cut(member, false);
+        }
+        let what = format!("a leader with writes of {write_millis:?} ms");
+        eventually(&what, || group.leader()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_election_ends_on_slow_disks() {
+        let cases = [[160, 160], [300, 300], [1000, 1000], [0, 600]];
+        futures_util::future::join_all(cases.map(|millis| elect(millis, false))).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_longer_log_wins_on_slow_disks() {
+        let cases = [[300, 300], [600, 0], [0, 600]];
+        futures_util::future::join_all(cases.map(|millis| elect(millis, true))).await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_append_may_take_longer_than_a_heartbeat() {

@@ -1,0 +1,108 @@
+//! Gives an election as much time as the disks need.
+//!
+//! A candidate saves its vote, a voter saves it too, and the winner writes twice more before it sends its first message. openraft draws one
+//! election timeout at its start, and begins a new election whenever that has passed, so on slow disks each election would end the previous
+//! one. A member therefore postpones its next candidacy in proportion to the delays that it has observed, which are negligible on fast
+//! disks. It still votes meanwhile, and the time of a candidacy has no effect on Raft's safety.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use crate::types::{LogId, Raft, Vote, VoteResponse};
+
+/// Maximum time that a candidate waits for a vote, and that it postpones an election. A store whose writes need a third of this time
+/// cannot renew leases anyway.
+pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many times an observed delay a member waits: two writes of the winner, and one as a margin.
+const PATIENCE: u32 = 3;
+
+/// Decides whether openraft may begin an election on this member.
+#[derive(Default)]
+pub(crate) struct Elections {
+    raft: OnceLock<Raft>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// False while a member whose file was lost or old catches up.
+    may_stand: bool,
+    /// Whether the vote that was saved last is that of an elected leader.
+    has_leader: bool,
+    postponed_until: Option<Instant>,
+    /// When a voter first reported a longer log. The next leader clears it.
+    behind_since: Option<Instant>,
+}
+
+impl Elections {
+    pub(crate) fn attach(&self, raft: &Raft) {
+        self.raft.get_or_init(|| raft.clone());
+    }
+
+    /// Permits this member to stand for election.
+    pub(crate) fn allow(&self) {
+        self.state.lock().may_stand = true;
+        self.apply();
+    }
+
+    /// Takes a vote that this member has begun to save at `began`. Call it before openraft continues, because its timer has kept running.
+    pub(crate) fn saved(self: &Arc<Self>, vote: &Vote, began: Instant) {
+        let mut state = self.state.lock();
+        // The delays of an earlier election no longer count.
+        state.postponed_until = None;
+        state.has_leader = vote.is_committed();
+        if state.has_leader {
+            state.behind_since = None;
+        }
+        drop(state);
+        self.postpone(began);
+    }
+
+    /// Takes the response to a request for a vote, which this member has sent at `began` with `own_log` as its last entry.
+    pub(crate) fn answered(
+        self: &Arc<Self>,
+        response: &VoteResponse,
+        own_log: Option<LogId>,
+        began: Instant,
+    ) {
+        if self.state.lock().has_leader {
+            // A late response must not delay the next election.
+            return;
+        }
+        if response.vote_granted {
+            self.postpone(began);
+        } else if response.last_log_id > own_log {
+            // The voter with the longer log needs several writes to overtake this member's term, so each further rejection gives it more time.
+            let since = *self.state.lock().behind_since.get_or_insert(began);
+            self.postpone(since);
+        }
+    }
+
+    /// Postpones the next candidacy in proportion to the time since `began`.
+    fn postpone(self: &Arc<Self>, began: Instant) {
+        let until = Instant::now() + VOTE_TIMEOUT.min(began.elapsed() * PATIENCE);
+        let mut state = self.state.lock();
+        state.postponed_until = state.postponed_until.max(Some(until));
+        drop(state);
+        self.apply();
+        let elections = Arc::downgrade(self);
+        tokio::spawn(async move {
+            sleep_until(until).await;
+            if let Some(elections) = elections.upgrade() {
+                elections.apply();
+            }
+        });
+    }
+
+    fn apply(&self) {
+        let state = self.state.lock();
+        let is_due = state.postponed_until <= Some(Instant::now());
+        if let Some(raft) = self.raft.get() {
+            raft.runtime_config().elect(state.may_stand && is_due);
+        }
+    }
+}
