@@ -226,6 +226,7 @@ impl Coordinator {
                     read_at = Instant::now() + self.published.borrow().global.loop_wait;
                 }
             }
+            self.plan.set_paused(self.published.borrow().global.pause);
             self.work().await;
         }
     }

@@ -23,8 +23,11 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The state machine that keeps `pg_dist_node` consistent with the groups.
 #[derive(Debug, Default)]
 pub struct CitusCoordinator {
-    /// `None` if the table must be read.
+    /// `None` if the table must be read: after a failure, a lost session, a new leadership, or maintenance mode. It is not read in each
+    /// loop, because that would add a group again that an operator has removed with `citus_remove_node`, and is about to stop.
     registered: Option<BTreeMap<CitusGroup, Registered>>,
+    /// Whether maintenance mode was on since the table was last discarded for that reason.
+    was_paused: bool,
     /// At most one for each group, the oldest first.
     tasks: Vec<Task>,
     open: Option<Open>,
@@ -277,6 +280,16 @@ impl CitusCoordinator {
                 self.open = Some(Open { group, rows, until });
             }
             _ => drop(registered.insert(work.group, rows)),
+        }
+    }
+
+    /// Discards the cached table after maintenance mode, in which an operator may have changed the real one. An open transaction must end
+    /// first, because a read would show its uncommitted rows.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        if is_paused {
+            self.was_paused = true;
+        } else if self.open.is_none() && mem::take(&mut self.was_paused) {
+            self.registered = None;
         }
     }
 

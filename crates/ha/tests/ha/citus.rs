@@ -228,6 +228,23 @@ fn citus_clients_wait_during_a_switchover() {
 }
 
 #[test]
+fn citus_table_is_read_again_after_maintenance_mode() {
+    let mut world = World::new(&["0c", "1ab"])
+        .with(0, &["c"])
+        .with(1, &["a", "b"]);
+    assert_eq!(world.reconcile(), "load");
+    world.coordinator.set_paused(true);
+    world.rows.pop();
+    assert_eq!(world.hear(1, BeforeDemote, 1, "a"), "begin 2=a! answer 1");
+    world.coordinator.set_paused(false);
+    assert_eq!(world.hear(2, AfterPromote, 1, "a"), "2=a commit answer 2");
+    for expected in ["load +1:b/secondary", ""] {
+        world.coordinator.set_paused(false);
+        assert_eq!(world.reconcile(), expected);
+    }
+}
+
+#[test]
 fn citus_clients_wait_during_a_restart() {
     let mut world = World::new(&["0c", "1ab"])
         .with(0, &["c"])
