@@ -117,9 +117,13 @@ pub async fn incident(
 /// Reads a cluster, and fails if it has no members.
 pub async fn read_with_members(remote: &Remote, target: &Target) -> Result<Cluster, Error> {
     let cluster = remote.read(target).await?;
+    let cause = match cluster.initialize.system_identifier() {
+        Some(_) => ", because its agents are stopped or cannot reach the DCS. See the agents' logs",
+        None => "",
+    };
     match cluster.members.is_empty() {
         true => Err(Error::Refused(format!(
-            "cluster {} has no members in the store",
+            "cluster {} has no members in the store{cause}",
             target.scope
         ))),
         false => Ok(cluster),
