@@ -106,6 +106,9 @@ pub trait Store: Send + Sync + 'static {
     /// Authenticates later requests as this user. Stores without users ignore the call.
     fn authenticate_as(&self, _user: Option<Credentials>) {}
 
+    /// Also looks for this store at the servers of a reloaded configuration. Only etcd does, because it can tell its own servers from others.
+    fn suggest_servers(&self, _section: &DcsSection) {}
+
     /// Whether `/sync` is emptied instead of deleted. Patroni does that in stores where a recreated key reuses its old versions.
     fn clears_sync_key(&self) -> bool {
         false

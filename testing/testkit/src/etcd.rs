@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
 use crate::disk::Disk;
@@ -37,10 +37,24 @@ struct Member {
     machine: Option<Machine>,
     client_port: u16,
     peer_port: u16,
+    /// Whether the member was added to the running cluster.
+    is_added: bool,
+    is_removed: bool,
     process: Daemon,
 }
 
 impl Member {
+    fn new(machine: Option<Machine>) -> Result<Member> {
+        Ok(Member {
+            client_port: free_port(&machine)?,
+            peer_port: free_port(&machine)?,
+            machine,
+            is_added: false,
+            is_removed: false,
+            process: Daemon::default(),
+        })
+    }
+
     fn address(&self) -> Ipv4Addr {
         network::address_of(&self.machine)
     }
@@ -75,18 +89,12 @@ impl EtcdCluster {
         extra_arguments: &[&str],
         on_disks: bool,
     ) -> Result<Self> {
-        let member = |machine: Option<Machine>| -> Result<Member> {
-            let (client_port, peer_port) = (free_port(&machine)?, free_port(&machine)?);
-            Ok(Member {
-                machine,
-                client_port,
-                peer_port,
-                process: Daemon::default(),
-            })
-        };
         let mut cluster = EtcdCluster {
             scratch: Scratch::new()?,
-            members: machines.into_iter().map(member).collect::<Result<_>>()?,
+            members: machines
+                .into_iter()
+                .map(Member::new)
+                .collect::<Result<_>>()?,
             disks: Vec::new(),
             extra_arguments: extra_arguments.iter().map(ToString::to_string).collect(),
         };
@@ -129,6 +137,7 @@ impl EtcdCluster {
         let url = |member: &Member, port: u16| format!("http://{}:{port}", member.address());
         let peers = (0..).zip(&self.members);
         let peers: Vec<String> = peers
+            .filter(|(_, member)| !member.is_removed)
             .map(|(index, member): (usize, _)| {
                 format!("etcd{index}={}", url(member, member.peer_port))
             })
@@ -145,8 +154,35 @@ impl EtcdCluster {
         command.arg(format!("--listen-peer-urls={peer_url}"));
         command.arg(format!("--initial-advertise-peer-urls={peer_url}"));
         command.arg(format!("--initial-cluster={}", peers.join(",")));
+        command.args(own.is_added.then_some("--initial-cluster-state=existing"));
         command.args(&self.extra_arguments);
         own.process.start(&dir.join("etcd.log"), || command)
+    }
+
+    /// Adds a member at a new address, and then removes and stops `old`.
+    pub async fn replace_member(&mut self, old: usize) -> Result<()> {
+        let change = async |port, path: &str, body: Value| {
+            // etcd refuses a change until all members have been connected for five seconds.
+            wait_until(path, TEST_TIMEOUT, async || {
+                let answer = http::request(port, "POST", path, Some(&body), TEST_TIMEOUT).await?;
+                ensure!(answer.status == 200, "{}", answer.body);
+                answer.json()
+            })
+            .await
+        };
+        let mut new = Member::new(None)?;
+        new.is_added = true;
+        let (old_port, new_port) = (self.members[old].client_port, new.client_port);
+        let peer = json!({"peerURLs": [format!("http://{}:{}", new.address(), new.peer_port)]});
+        let added = change(old_port, "/v3beta/cluster/member/add", peer).await?;
+        self.members.push(new);
+        self.start_member(self.members.len() - 1)?;
+        self.wait_healthy().await?;
+        let id = json!({"ID": added["header"]["member_id"]});
+        change(new_port, "/v3beta/cluster/member/remove", id).await?;
+        self.members[old].is_removed = true;
+        self.kill_member(old)?;
+        self.wait_healthy().await
     }
 
     pub fn data_dirs(&self) -> Vec<PathBuf> {

@@ -120,6 +120,7 @@ impl Shell {
                     .client
                     .store()
                     .authenticate_as(Credentials::of(&local.dcs));
+                self.store.client.store().suggest_servers(&local.dcs);
                 // First, since it decides where PostgreSQL is found meanwhile.
                 self.take_settings(self.settings(None));
                 self.configure_machine();

@@ -14,8 +14,11 @@ use tokio::time::Instant;
 use super::discovery::Discovery;
 use super::members::{number, serving, urls_of};
 
-/// Time between two checks of all endpoints. Members are added, moved, and upgraded rarely.
+/// Time between two checks of all endpoints while none fails. Members are added, moved, and upgraded rarely.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Minimum time between two checks. It limits the requests if an endpoint passes each check, and fails otherwise.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Endpoints {
     configured: Vec<String>,
@@ -32,14 +35,34 @@ struct State {
     /// Initially the configured or discovered endpoints; empty before discovery. After a check, one endpoint per responsive member,
     /// followed by the URLs of the other members.
     known: Vec<String>,
-    /// The time of the next check; `None` during a check.
-    check_due: Option<Instant>,
+    /// The endpoints of a reloaded configuration. They are only checked, because they may belong to another store.
+    suggested: Vec<String>,
+    /// The endpoints that responded to the last check, and have not failed since.
+    working: HashSet<String>,
+    is_checking: bool,
+    checked_at: Option<Instant>,
+    /// The last sign that the members are changing: a working endpoint failed, or new ones were suggested.
+    disturbed_at: Option<Instant>,
     /// The newest term seen, and in which cluster.
     newest: Option<Header>,
     /// How many times another store took the place of the known one.
     replacements: u64,
     /// The release that each endpoint ran when it was last checked.
     releases: HashMap<String, String>,
+}
+
+impl State {
+    /// Returns whether a check is due. After a disturbance, the intervals double until they are normal again, because the successor of
+    /// a removed member may start later, and the next member may be removed soon after.
+    fn is_check_due(&self, now: Instant) -> bool {
+        self.checked_at.is_none_or(|checked_at| {
+            let calm = self
+                .disturbed_at
+                .map(|at| checked_at.saturating_duration_since(at));
+            let interval = calm.unwrap_or(CHECK_INTERVAL);
+            now >= checked_at + interval.clamp(MIN_CHECK_INTERVAL, CHECK_INTERVAL)
+        })
+    }
 }
 
 /// An endpoint that responds.
@@ -94,7 +117,11 @@ impl Endpoints {
         let (current, _) = watch::channel(known.first().cloned().unwrap_or_default());
         let state = State {
             known,
-            check_due: Some(Instant::now()),
+            suggested: Vec::new(),
+            working: HashSet::new(),
+            is_checking: false,
+            checked_at: None,
+            disturbed_at: None,
             newest: None,
             replacements: 0,
             releases: HashMap::new(),
@@ -131,6 +158,34 @@ impl Endpoints {
             .collect()
     }
 
+    /// Returns the endpoints with which a check begins.
+    pub(crate) fn to_check(&self) -> Vec<String> {
+        let mut all = self.all();
+        let mut suggested = self.state.lock().suggested.clone();
+        suggested.retain(|endpoint| !all.contains(endpoint));
+        all.append(&mut suggested);
+        all
+    }
+
+    /// Takes the endpoints of a reloaded configuration. A check adopts those that belong to the known store.
+    pub(crate) fn suggest(&self, mut endpoints: Vec<String>) {
+        endpoints.retain(|endpoint| !self.configured.contains(endpoint));
+        let mut state = self.state.lock();
+        if !self.fixed && state.suggested != endpoints {
+            state.suggested = endpoints;
+            state.disturbed_at = Some(Instant::now());
+        }
+    }
+
+    /// Records a failure. If the endpoint has worked until now, its member may have been replaced, so a check becomes due.
+    pub(crate) fn failed(&self, endpoint: &str) {
+        self.avoid(endpoint);
+        let mut state = self.state.lock();
+        if state.working.remove(endpoint) && !self.fixed {
+            state.disturbed_at = Some(Instant::now());
+        }
+    }
+
     /// Subscribes to changes of the preferred endpoint.
     pub(crate) fn current(&self) -> watch::Receiver<String> {
         self.current.subscribe()
@@ -160,19 +215,15 @@ impl Endpoints {
     /// Whether to check all endpoints now. The caller must report the result to [`Endpoints::checked`].
     pub(crate) fn claim_check(&self, is_unreachable: bool) -> bool {
         let mut state = self.state.lock();
-        let due = state
-            .check_due
-            .is_some_and(|due| is_unreachable || due <= Instant::now());
-        if due {
-            state.check_due = None;
-        }
+        let due = !state.is_checking && (is_unreachable || state.is_check_due(Instant::now()));
+        state.is_checking |= due;
         due
     }
 
     /// The advertised URLs that are worth a check. A loopback address is only of use on the member's own host:
     /// elsewhere, another etcd may listen there.
     pub(crate) fn worth_checking(&self, members: &Value) -> Vec<String> {
-        let known = self.all();
+        let known = self.to_check();
         let local = self.configured.iter().any(|url| is_loopback(url));
         let mut urls: Vec<String> = serving(members).flat_map(urls_of).collect();
         urls.retain(|url| !self.fixed && !known.contains(url) && (local || !is_loopback(url)));
@@ -198,7 +249,10 @@ impl Endpoints {
         silent.retain(|url| local || !is_loopback(url));
 
         let mut state = self.state.lock();
-        state.check_due = Some(Instant::now() + CHECK_INTERVAL);
+        state.is_checking = false;
+        state.checked_at = Some(Instant::now());
+        let working = checked.iter().filter(|it| it.members.is_some());
+        state.working = working.map(|it| it.endpoint.clone()).collect();
         for it in checked {
             if let Some(release) = it.release {
                 state.releases.insert(it.endpoint, release);
@@ -375,6 +429,41 @@ mod tests {
         assert!(endpoints.claim_check(false) && !endpoints.claim_check(true));
         endpoints.checked(&Value::Null, Vec::new());
         assert!(!endpoints.claim_check(false) && endpoints.claim_check(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_server_causes_few_checks() {
+        let members = json!([
+            {"ID": "1", "clientURLs": ["http://a"]},
+            {"ID": "2", "clientURLs": ["http://b"]},
+        ]);
+        let responds = |(member, endpoint): (u64, &&str)| Checked {
+            endpoint: endpoint.to_string(),
+            release: None,
+            member,
+            members: Some(members.clone()),
+        };
+        for (fixed, expected) in [
+            (
+                false,
+                vec![0, 100, 102, 104, 108, 116, 132, 164, 228, 356, 612, 912],
+            ),
+            (true, vec![0, 300, 600, 900]),
+        ] {
+            let names = ["http://a", "http://b"];
+            let endpoints = Endpoints::new(names.map(String::from).to_vec(), fixed, None);
+            let mut checks = Vec::new();
+            for second in 0..1000 {
+                let (alive, dead) = names.split_at(if second < 100 { 2 } else { 1 });
+                dead.iter().for_each(|it| endpoints.failed(it));
+                if endpoints.claim_check(false) {
+                    endpoints.checked(&members, (1..).zip(alive).map(responds).collect());
+                    checks.push(second);
+                }
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(checks, expected);
+        }
     }
 
     #[test]

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::local::EtcdSection;
 use primacy_net::HttpClient;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::EtcdConfig;
 use super::endpoints::{Checked, Endpoints, Freshness, Header};
 use super::members::{number, serving, urls_of};
 use crate::budget::{Attempts, Backoff, LAST_RESULTS_TIMEOUT, share};
@@ -157,7 +159,7 @@ impl<A: Api> Pool<A> {
 
     /// Returns the result of the call, if that is known now, or why another attempt is needed.
     fn settle(
-        &self,
+        self: &Arc<Self>,
         endpoint: &str,
         repeat: Repeat,
         result: Result<A::Answer, Failure>,
@@ -177,7 +179,7 @@ impl<A: Api> Pool<A> {
             // Retry authentication failures too: any change of a user or role invalidates all JWT tokens, even a new one.
             Err(failure) => failure,
         };
-        self.endpoints.avoid(endpoint);
+        self.failed(endpoint);
         match failure {
             Failure::MaybeDone(reason) | Failure::OtherStore(reason) if repeat == Repeat::Never => {
                 fail(StoreError::unknown(A::KIND, reason))
@@ -214,6 +216,17 @@ impl<A: Api> Pool<A> {
         }
     }
 
+    /// Turns away from an endpoint that has failed, and asks the others for the members while they are still there.
+    pub(crate) fn failed(self: &Arc<Self>, endpoint: &str) {
+        self.endpoints.failed(endpoint);
+        self.check_endpoints(false);
+    }
+
+    /// Checks the servers of a reloaded configuration with the next request.
+    pub(crate) fn suggest(&self, section: &EtcdSection) {
+        self.endpoints.suggest(EtcdConfig::from(section).endpoints);
+    }
+
     /// Checks in the background which endpoints respond, which members there are, and which releases they run, if it is
     /// time for that.
     fn check_endpoints(self: &Arc<Self>, is_unreachable: bool) {
@@ -227,7 +240,7 @@ impl<A: Api> Pool<A> {
                 let _ = pool.discover(Instant::now() + CHECK_TIMEOUT).await;
             }
             let limit = || Instant::now() + CHECK_TIMEOUT;
-            let mut checked = pool.check(pool.endpoints.all(), true, limit()).await;
+            let mut checked = pool.check(pool.endpoints.to_check(), true, limit()).await;
             let mut members = checked.iter().filter_map(|it| it.members.clone());
             let members = members.next().unwrap_or_default();
             let advertised = pool.endpoints.worth_checking(&members);
@@ -244,10 +257,10 @@ impl<A: Api> Pool<A> {
     ) -> Result<Vec<StoreMember>, StoreError> {
         let limit = || deadline.min(Instant::now() + CHECK_TIMEOUT);
         let list = |checked: &[Checked]| checked.iter().find_map(|it| it.members.clone());
-        let mut checked = self.check(self.endpoints.all(), true, limit()).await;
+        let mut checked = self.check(self.endpoints.to_check(), true, limit()).await;
         let has_leader = list(&checked).is_some();
         if !has_leader {
-            checked = self.check(self.endpoints.all(), false, limit()).await;
+            checked = self.check(self.endpoints.to_check(), false, limit()).await;
         }
         let listed = list(&checked)
             .ok_or_else(|| StoreError::unavailable(A::KIND, "no endpoint responds"))?;

@@ -19,6 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use primacy_config::DcsSection;
 use primacy_model::{Session, Version};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -400,6 +401,12 @@ impl Store for Etcd2 {
 
     fn authenticate_as(&self, user: Option<Credentials>) {
         self.pool.api.authenticate_as(user);
+    }
+
+    fn suggest_servers(&self, section: &DcsSection) {
+        if let DcsSection::Etcd(section) = section {
+            self.pool.suggest(section);
+        }
     }
 
     fn kind(&self) -> &'static str {

@@ -28,7 +28,8 @@ pub(super) async fn run(pool: Arc<Pool<KeysApi>>, prefix: String, events: Events
         prefix,
         next: None,
         replacements: 0,
-        turn: 0,
+        // Requests go to the first endpoint. With the watch on another one, the failure of either is noticed.
+        turn: 1,
     };
     let mut retries = Retries::new("etcd");
     loop {
@@ -70,12 +71,18 @@ impl Watch {
         let Some(endpoint) = order.get(self.turn % order.len().max(1)) else {
             return Err("no endpoint is known yet".into());
         };
+        let event = self.wait_at(endpoint, next).await;
+        event.inspect_err(|_| self.pool.failed(endpoint))
+    }
+
+    /// Waits at one endpoint for the change with the index `next`.
+    async fn wait_at(&mut self, endpoint: &str, next: u64) -> Result<Option<WatchEvent>, String> {
         let request = Request::wait(directory(&self.prefix), next);
         let asked = Instant::now();
         let limit = asked + ANSWER_TIMEOUT;
         let mut stream = self.pool.api.stream(endpoint, &request, limit).await?;
         let header = Header::of_cluster(cluster(&stream.headers).unwrap_or(0));
-        if endpoints.check_freshness(header) != Freshness::Fresh {
+        if self.pool.endpoints.check_freshness(header) != Freshness::Fresh {
             return Err(format!("{endpoint} belongs to another store"));
         }
         let reached = index(&stream.headers);

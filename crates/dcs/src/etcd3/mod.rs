@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use primacy_config::DcsSection;
 use primacy_model::{Problem, ProblemKind, Session, TakeoverMethod, Version};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -232,6 +233,12 @@ impl Store for Etcd3 {
 
     fn authenticate_as(&self, user: Option<Credentials>) {
         self.pool.api.authenticate_as(user);
+    }
+
+    fn suggest_servers(&self, section: &DcsSection) {
+        if let DcsSection::Etcd3(section) = section {
+            self.pool.suggest(section);
+        }
     }
 
     fn kind(&self) -> &'static str {

@@ -63,7 +63,7 @@ impl Watch {
             .follow_at(&endpoint, order.len() > 1, &mut current)
             .await;
         if ended.is_err() {
-            self.pool.endpoints.avoid(&endpoint);
+            self.pool.failed(&endpoint);
         }
         ended
     }

@@ -168,6 +168,14 @@ async fn quorum_loss() {
     conformance::quorum_loss(&Etcd::start().await).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_servers_are_replaced() {
+    let Etcd {
+        cluster, clients, ..
+    } = Etcd::start().await;
+    crate::etcd3::outlives_its_servers(cluster, &*clients[0]).await;
+}
+
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(15)
 }

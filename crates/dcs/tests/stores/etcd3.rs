@@ -179,6 +179,53 @@ async fn members_are_discovered() {
     outcome.unwrap();
 }
 
+/// Replaces all three servers, while a client reads and watches as an agent does. The leader goes last, because an election would make all
+/// servers fail at once.
+pub(crate) async fn outlives_its_servers(mut cluster: EtcdCluster, store: &dyn Store) {
+    let _watch = store.watch("/w/");
+    let leader = cluster.leader().await.unwrap();
+    let reading = async {
+        loop {
+            let _ = store.read("/w/", soon()).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let replacing = async {
+        for old in 1..=3 {
+            cluster.replace_member((leader + old) % 3).await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = replacing => {}
+        () = reading => {}
+    }
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    store.read("/w/", deadline).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_servers_are_replaced() {
+    let Etcd {
+        cluster, clients, ..
+    } = Etcd::start().await;
+    outlives_its_servers(cluster, &*clients[0]).await;
+}
+
+/// The only server moves while the client is idle, so only the configuration can name the new one. It also names another cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reload_names_a_server_that_has_moved() {
+    let mut cluster = EtcdCluster::start(1).await.unwrap();
+    let other = EtcdCluster::start(1).await.unwrap();
+    let store = client(cluster.endpoints(), false);
+    knows_all_members(&store).await;
+    cluster.replace_member(0).await.unwrap();
+    let config = serde_json::json!({"etcd3": {"hosts": [other.host(0), cluster.host(1)]}});
+    let section = primacy_config::DcsSection::parse(config.as_object().unwrap());
+    store.suggest_servers(&section.unwrap());
+    let read = store.read("/before", Instant::now() + TEST_TIMEOUT).await;
+    assert_eq!(read.unwrap().entries.len(), 1);
+}
+
 /// Every response takes longer than a second, and the leader's budget is the shortest one that Patroni permits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_store_is_waited_for() {
