@@ -658,7 +658,7 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "host" Reachable, OneOf, AgentRestart, Env =>
                 "Address of one etcd server. The agent asks it for the others. `etcd3` uses the current API of etcd, and `etcd` uses version 2.";
-            "hosts" ReachableList, OneOf, AgentRestart, Env => "Addresses of several etcd servers.";
+            "hosts" ReachableList, OneOf, AgentRestart, Env => "Addresses of several etcd servers. A reload already adds new servers of the same etcd cluster, except with `use_proxies`.";
             "srv" Text, OneOf, AgentRestart, Env => "Domain whose SRV records name the servers.";
             "discovery_srv" OldName("etcd3.srv"), Unset, AgentRestart => "";
             "srv_domain" OldName("etcd3.srv"), Unset, AgentRestart => "";
@@ -693,7 +693,7 @@ pub(super) static GROUPS: &[Group] = &[
             "min_timeout" Positive, Is("0.5"), AgentRestart, Env =>
                 "Shortest silence of the store's leader before an election, more than three times `append_entries_period`. If only `max_timeout` is set, it is at most 4/5 of that.";
             "max_timeout" Positive, Is("1.0"), AgentRestart, Env =>
-                "Longest silence of the store's leader before an election. An election takes up to twice this time, which must be well below `retry_timeout`. If only `min_timeout` is set, it is at least twice that.";
+                "Longest silence of the store's leader before an election. On fast disks, an election takes up to twice this time, which must be well below `retry_timeout`. On slow disks it takes longer, and this time must be at least twice that of a write. If only `min_timeout` is set, it is at least twice that.";
             "connection_timeout" Positive, Is("3.5"), AgentRestart, Env =>
                 "Maximum time to open a connection, at least `max_timeout`.";
             "connection_retry_time" PositiveOrZero, Unset, Never("a lost connection is opened again as soon as it is needed"), Env =>
