@@ -75,7 +75,8 @@ pub(crate) struct Registrar {
     services: Option<Services>,
     /// The service that was registered last, and the token that it belongs to.
     registered: Option<(Service, Option<Secret>)>,
-    /// Whether the last request has succeeded, and still applies.
+    /// Whether the last request has succeeded, and still applies. Consul is still asked whether the service exists. Its tags are not
+    /// compared, because `EnableTagOverride` permits others to change them.
     is_current: bool,
     has_failed: bool,
 }

@@ -105,8 +105,9 @@ pub(crate) struct Memory {
     pub(crate) certificates: Vec<crate::data::certificates::KeptCertificate>,
     /// A postmaster that is older than the installed programs: its release, and theirs.
     pub(crate) update: Option<(PostmasterIdentity, (String, String))>,
+    /// The WAL that the archive lacks. A gap ends when `restore_command` returns its last file, with a later backup, or after a day.
     pub(crate) archive_gaps: Vec<crate::ArchiveGap>,
-    /// The progress of the archive when this server was last a primary.
+    /// The progress of the archive when this server was last a primary. It is measured each second, and reported only for its own timeline.
     pub(crate) archived: Option<ArchivedWal>,
     /// The progress of the archive that was last seen in `/status`.
     pub(crate) archived_by_leader: Option<ArchivedWal>,

@@ -69,6 +69,9 @@ impl Contacts {
 }
 
 /// Saves each change of `saved`. A hung disk delays only this task.
+///
+/// A deleted file returns with the next change, or after the next start. That start then needs one of the configured partners, or of the
+/// members in the store's own file.
 pub(crate) async fn keep(core: Arc<Core>, config: RaftConfig, mut saved: Contacts) {
     let Some(path) = path(&config) else { return };
     let saving = async {

@@ -40,6 +40,7 @@ pub(crate) struct Upgrader {
     limits: TimingLimits,
     /// Held during a check, because all checks use the same scratch directory.
     checking: Mutex<()>,
+    /// The finished parts of the last upgrade. The preparation of the next one clears them, and a restarted agent only repeats them.
     completion: Mutex<Completion>,
 }
 
