@@ -30,3 +30,12 @@ async fn check() {
     let outcome = world.run_as(Program::Primacy, "check nosuch", "").await;
     outcome.is(3, "", "Error: cluster nosuch has no members in the store\n");
 }
+
+#[tokio::test]
+async fn expired_member_keys_are_explained() {
+    let world = World::empty().await;
+    world.put("initialize", "7710395762296189624").await;
+    let outcome = world.run_as(Program::Primacy, "check", "").await;
+    let expected = "Error: cluster demo has no members in the store, because its agents are stopped or cannot reach the DCS. See the agents' logs\n";
+    outcome.is(3, "", expected);
+}
