@@ -13,6 +13,7 @@ use primacy_testkit::{Ledger, TestCluster, Writer, wait_until};
 
 use crate::explanations::Explanations;
 use crate::inject::Record;
+use crate::schedule::Kind;
 use crate::verdicts::{Observations, Verdicts};
 use crate::{clock, log, losses};
 
@@ -25,6 +26,7 @@ pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// What a round has shown until the cluster has healed for the last time.
 pub(crate) struct Outcome {
     pub(crate) longest_healing: Duration,
+    pub(crate) longest_overlap: Duration,
     pub(crate) routed: Audit,
     pub(crate) routed_commits: Vec<Instant>,
     pub(crate) observations: Observations,
@@ -34,6 +36,7 @@ pub(crate) struct Outcome {
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     faults: usize,
+    tamperings: usize,
     leader_changes: usize,
     takeovers: usize,
     switchovers: usize,
@@ -42,6 +45,8 @@ pub(crate) struct Summary {
     lost_rows: usize,
     longest_outage: Duration,
     longest_healing: Duration,
+    /// The longest time for which two hosts had the address.
+    longest_overlap: Duration,
     late_acknowledgements: usize,
     new_copies: usize,
     routed: Audit,
@@ -49,18 +54,19 @@ pub(crate) struct Summary {
     verdicts: Verdicts,
 }
 
-/// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns how long that took.
-pub(crate) async fn healed(cluster: &TestCluster, writers: &[Writer]) -> Result<Duration> {
+/// Waits until one member leads, all others stream, and the leader acknowledges commits. Returns the leader, and how long that took.
+pub(crate) async fn healed(cluster: &TestCluster, writers: &[Writer]) -> Result<(usize, Duration)> {
     let start = Instant::now();
-    wait_until("the cluster to heal", HEALING_TIMEOUT, async || {
+    let leader = wait_until("the cluster to heal", HEALING_TIMEOUT, async || {
         let leader = cluster.wait_healthy().await?;
         if writers.iter().all(|it| it.acknowledged() == 0) {
             cluster.create_ledger(leader).await?;
         }
-        writers[leader].wait_progress(COMMIT_TIMEOUT).await
+        writers[leader].wait_progress(COMMIT_TIMEOUT).await?;
+        Ok(leader)
     })
     .await?;
-    Ok(start.elapsed())
+    Ok((leader, start.elapsed()))
 }
 
 /// Checks the commits of a round. `outcome` is an error if the round has failed already.
@@ -75,6 +81,7 @@ pub(crate) async fn commits(
     let durable = verify_rows(cluster, &ledger).await;
     let Outcome {
         longest_healing,
+        longest_overlap,
         routed,
         routed_commits,
         observations,
@@ -95,6 +102,9 @@ pub(crate) async fn commits(
         verdicts: verdicts?,
         routed,
         faults: record.faults.len(),
+        tamperings: (record.faults.iter())
+            .filter(|it| matches!(it.kind, Kind::Tamper(_)))
+            .count(),
         switchovers: record.switchovers.len(),
         successful_switchovers: record
             .switchovers
@@ -107,6 +117,7 @@ pub(crate) async fn commits(
         rows,
         longest_outage,
         longest_healing,
+        longest_overlap,
         late_acknowledgements: rows - ledger.acknowledged.len(),
         new_copies: copies.saturating_sub(cluster.agents.len() - 1),
     })
@@ -164,6 +175,8 @@ async fn verify_rows(cluster: &TestCluster, ledger: &Ledger) -> Result<BTreeSet<
 impl Summary {
     pub(crate) fn add(&mut self, other: &Self) {
         self.faults += other.faults;
+        self.tamperings += other.tamperings;
+        self.longest_overlap = self.longest_overlap.max(other.longest_overlap);
         self.leader_changes += other.leader_changes;
         self.takeovers += other.takeovers;
         self.switchovers += other.switchovers;
@@ -184,13 +197,14 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} faults, {} changes of the leader, {} attempts at a fast failover, {} of {} switchovers succeeded, \
+            "{} faults, {} of them tamperings, {} changes of the leader, {} attempts at a fast failover, {} of {} switchovers succeeded, \
              {} acknowledged rows, {} lost in asynchronous mode, \
-             longest outage {:.1} s, longest healing {:.1} s. \
+             longest outage {:.1} s, longest healing {:.1} s, two hosts had the address for at most {:.1} s. \
              Allowed by the manual: {} late acknowledgements of a deposed primary, {} new copies of a member. \
              Through the router: {} commits, {} errors 40001, {} other rollbacks, {} unknown outcomes, no wrong answer. Outages in `why`: {}. \
              `check`: {}",
             self.faults,
+            self.tamperings,
             self.leader_changes,
             self.takeovers,
             self.successful_switchovers,
@@ -199,6 +213,7 @@ impl fmt::Display for Summary {
             self.lost_rows,
             self.longest_outage.as_secs_f64(),
             self.longest_healing.as_secs_f64(),
+            self.longest_overlap.as_secs_f64(),
             self.late_acknowledgements,
             self.new_copies,
             self.routed.committed,

@@ -14,6 +14,7 @@ use primacy_testkit::{Pid, Signal, TestCluster, Writer, http, processes, wait_un
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use crate::address::{self, Address};
 use crate::log;
 use crate::schedule::{Direction, DiskFault, Fault, Kind, Part, Traffic};
 
@@ -74,6 +75,7 @@ pub(crate) async fn run(
     cluster: &mut TestCluster,
     writers: &[Writer],
     burst: &[Fault],
+    address: &Address,
     record: &mut Record,
 ) -> Result<()> {
     let start = Instant::now();
@@ -86,7 +88,14 @@ pub(crate) async fn run(
             let mut ranking = ranking(cluster, writers);
             // A fault on a dead host would have no effect. This way, it hits the candidate.
             ranking.sort_by_key(|member| injector.has(*member, ends_host));
-            let member = ranking[fault.rank % ranking.len()];
+            let leader = ranking[0];
+            ranking.retain(|it| {
+                let is_patroni = record.patroni == Some(*it);
+                (fault.kind).can_hit(*it == leader, is_patroni, cluster.synchronous)
+            });
+            let Some(&member) = ranking.iter().cycle().nth(fault.rank) else {
+                continue;
+            };
             let mut fault = *fault;
             if record.patroni == Some(member) {
                 fault.kind = fault.kind.for_patroni();
@@ -99,12 +108,17 @@ pub(crate) async fn run(
                 at,
                 until: at + fault.lasts,
             });
-            injector.begin(cluster, &fault, member, ranking[0]).await?;
+            injector
+                .begin(cluster, &fault, member, leader, address)
+                .await?;
             last_fault = last_fault.max(at + fault.lasts);
         }
         injector.give_turns(cluster).await?;
         injector.end_due(cluster).await?;
         injector.restart_agents(cluster).await?;
+        address.set_running(|it| {
+            cluster.agents[it].pid().is_some() && !injector.has(it, stalls_agent)
+        });
         ensure!(
             last_fault.elapsed() < OPERATION_TIMEOUT,
             "an agent does not exit after SIGTERM"
@@ -199,6 +213,7 @@ impl Injector {
         fault: &Fault,
         member: usize,
         leader: usize,
+        address: &Address,
     ) -> Result<()> {
         let kind = fault.kind;
         // A second fault could neither begin nor end on a read-only disk.
@@ -233,6 +248,8 @@ impl Injector {
             Kind::Disk(DiskFault::Full) => cluster.disks[member].fill()?,
             Kind::Disk(DiskFault::NoInodes) => cluster.disks[member].exhaust_inodes()?,
             Kind::Disk(DiskFault::ReadOnly) => cluster.disks[member].make_read_only()?,
+            Kind::Tamper(it) => it.run(cluster, &cluster.agents[member]).await?,
+            Kind::LoseData(it) => it.run(cluster, member, address).await?,
             Kind::Loss { .. }
             | Kind::CutStream { .. }
             | Kind::CutRouter { .. }
@@ -431,6 +448,10 @@ fn ends_agent(kind: Kind) -> bool {
     ends_host(kind) || matches!(kind, Kind::Kill(Part::Agent) | Kind::StopAgent)
 }
 
+fn stalls_agent(kind: Kind) -> bool {
+    matches!(kind, Kind::Freeze(part) | Kind::Throttle { part, .. } if matches!(part, Part::Agent | Part::Host))
+}
+
 fn ports(cluster: &TestCluster, traffic: Traffic) -> Option<Vec<u16>> {
     let agents = cluster.agents.iter();
     match traffic {
@@ -500,10 +521,11 @@ fn signal(
     for pid in &pids {
         processes::signal(*pid, signal);
     }
-    if (part, signal) == (Part::Host, Signal::SIGKILL)
-        && let Some(etcd) = local_etcd(cluster, member)
-    {
-        etcd.kill_member(member)?;
+    if (part, signal) == (Part::Host, Signal::SIGKILL) {
+        address::lose(agent);
+        if let Some(etcd) = local_etcd(cluster, member) {
+            etcd.kill_member(member)?;
+        }
     }
     Ok(pids)
 }

@@ -66,8 +66,10 @@ fn is_switchover(
     let is_between =
         |it: &&Switchover| i32::from(it.from) == last.port && it.at < next.at && it.until > last.at;
     let may_fail_over = record.faults.iter().any(|it| {
-        !matches!(it.kind, Kind::Switchover { .. } | Kind::CutStream { .. })
-            && it.at < next.at
+        !matches!(
+            it.kind,
+            Kind::Switchover { .. } | Kind::CutStream { .. } | Kind::Tamper(_)
+        ) && it.at < next.at
             && it.until + cluster.timing.ttl > last.at
     });
     record

@@ -1,11 +1,14 @@
 //! Injects seeded, overlapping faults into real clusters, and checks that they keep their promises on commits and heal by themselves.
 
+mod address;
 mod check;
+mod data_loss;
 mod explanations;
 mod inject;
 mod life;
 mod losses;
 mod schedule;
+mod tampering;
 mod verdicts;
 
 use std::path::PathBuf;
@@ -24,13 +27,14 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
+use address::Address;
 use check::{Outcome, Summary};
 use inject::Record;
-use schedule::{Fault, burst, loss, pick, switchover};
+use schedule::{Fault, burst, data_loss, loss, pick, switchover, tampering};
 use verdicts::Observer;
 
-/// The number of bursts of faults in a round, which then takes five to ten minutes. Two switchovers precede each burst, and the loss of
-/// the leader's host follows the last one.
+/// The number of bursts of faults in a round, which then takes five to ten minutes. Tamperings and two switchovers precede each burst.
+/// The leader loses its data before one of the bursts, and its host after the last one.
 const BURSTS: usize = 4;
 /// The size of each member's disk: enough for the WAL that a primary keeps, and for a second copy of the data.
 const DISK_MEGABYTES: u32 = 1000;
@@ -75,6 +79,9 @@ struct Options {
     /// The number of further sessions behind the router. Each sends a query about every ten seconds
     #[arg(long, default_value_t = 0)]
     sessions: usize,
+    /// The number of changes to files and settings before each burst; 8 if the option has no value
+    #[arg(long, default_value_t = 1, default_missing_value = "8", num_args = 0..=1)]
+    tampering: usize,
 }
 
 #[derive(Debug, Subcommand)]
@@ -125,15 +132,20 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     log(&format!("seed {seed}: {settings}"));
     let mut cluster = builder.prepare().await?;
     let ttl = cluster.timing.ttl;
-    let mut schedule: Vec<Vec<Fault>> = (0..BURSTS)
-        .flat_map(|_| {
-            [
-                switchover(&mut dice, ttl),
-                switchover(&mut dice, ttl),
-                burst(&mut dice, ttl),
-            ]
-        })
-        .collect();
+    // With dice of its own, the number of tamperings does not shift the other faults.
+    let mut own_dice = dice.clone();
+    own_dice.set_stream(1);
+    let (data_loss_at, data_loss) = (own_dice.random_range(0..BURSTS), data_loss(&mut own_dice));
+    let mut schedule = Vec::new();
+    for number in 0..BURSTS {
+        schedule.extend((0..options.tampering).map(|_| tampering(&mut own_dice)));
+        schedule.extend((number == data_loss_at).then(|| data_loss.clone()));
+        schedule.extend([
+            switchover(&mut dice, ttl),
+            switchover(&mut dice, ttl),
+            burst(&mut dice, ttl),
+        ]);
+    }
     schedule.push(loss(&mut dice, ttl));
     schedule.truncate(options.last_burst.unwrap_or(usize::MAX));
     // The logs and the configuration must survive the faults of the disks.
@@ -180,6 +192,7 @@ async fn disturb(
     sessions: usize,
     record: &mut Record,
 ) -> Result<Outcome> {
+    let address = Address::watch(cluster, record.patroni)?;
     cluster.start_all()?;
     check::healed(cluster, writers)
         .await
@@ -191,12 +204,13 @@ async fn disturb(
     let observer = Observer::start(cluster, router.port).await?;
     let mut longest_healing = Duration::ZERO;
     for (number, burst) in (1..).zip(schedule) {
-        inject::run(cluster, writers, burst, record).await?;
-        let healing = check::healed(cluster, writers).await?;
+        inject::run(cluster, writers, burst, &address, record).await?;
+        let (leader, healing) = check::healed(cluster, writers).await?;
         log(&format!(
             "healed {:.1} s after burst {number}",
             healing.as_secs_f64()
         ));
+        address.verify(cluster, leader).await?;
         if sessions > 0 {
             let (failed, slowest) = pool.take();
             log(&format!(
@@ -213,6 +227,7 @@ async fn disturb(
     router.pass()?;
     Ok(Outcome {
         longest_healing,
+        longest_overlap: address.longest_overlap(),
         routed,
         routed_commits,
         observations,
@@ -285,6 +300,8 @@ fn configure(
             .on_network()
             .ext4_disks(DISK_MEGABYTES)
             .postgresql("pg_hba", json!(NETWORK_RULES))
+            .postgresql("pg_ident", json!(["operators root postgres"]))
+            .postgresql("callbacks", address::callbacks())
             .members(members.into())
             .patroni(patroni.as_slice())
             .merge_dynamic("postgresql", &parameters)

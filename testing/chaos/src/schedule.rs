@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use rand::Rng;
 
+use crate::data_loss::DataLoss;
+use crate::tampering::Tampering;
 use crate::verdicts::GRACE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,9 +59,27 @@ pub(crate) enum Kind {
     Switchover {
         is_named: bool,
     },
+    /// Lasts until its repair, and is alone in its burst.
+    Tamper(Tampering),
+    /// Lasts until the failover, and is alone in its burst.
+    LoseData(DataLoss),
 }
 
 impl Kind {
+    /// Returns whether the fault has a meaning for such a member.
+    pub(crate) fn can_hit(
+        self,
+        is_leader: bool,
+        is_patroni: bool,
+        is_synchronous_mode: bool,
+    ) -> bool {
+        match self {
+            Kind::Tamper(it) => !is_patroni && it.applies(is_leader, is_synchronous_mode),
+            Kind::LoseData(_) => !is_patroni && is_leader,
+            _ => true,
+        }
+    }
+
     /// Returns the fault for a member that runs Patroni. It has no fence, so without a watchdog its primary outlives a stalled agent.
     pub(crate) fn for_patroni(self) -> Self {
         match self {
@@ -211,6 +231,27 @@ pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
             .into_iter()
             .chain([loss]),
     )
+}
+
+/// Returns a tampering. Its delay varies the time until the next pass of the agent.
+pub(crate) fn tampering(dice: &mut impl Rng) -> Vec<Fault> {
+    vec![Fault {
+        at: time(dice, &[(0, 2000)]),
+        lasts: Duration::ZERO,
+        rank: pick(dice, &[0, 0, 1, 2]),
+        kind: Kind::Tamper(Tampering::draw(dice)),
+    }]
+}
+
+/// Returns the loss of the leader's data.
+pub(crate) fn data_loss(dice: &mut impl Rng) -> Vec<Fault> {
+    use DataLoss::*;
+    vec![Fault {
+        at: time(dice, &[(0, 2000)]),
+        lasts: Duration::ZERO,
+        rank: 0,
+        kind: Kind::LoseData(pick(dice, &[ControlFile, UnreadableDirectory])),
+    }]
 }
 
 fn disk_fault(dice: &mut impl Rng) -> Kind {

@@ -176,7 +176,7 @@ impl Observations {
                     if clients.iter().all(|(_, ledger)| is_steady(ledger, &period))
                         && !has_promotion(direct, &period)
                         && !self.has_crash(direct, &period)
-                        && !self.has_disk_fault(&period) =>
+                        && !self.has_short_stall(&period) =>
                 {
                     refute(sample, "all clients committed")
                 }
@@ -219,9 +219,14 @@ impl Observations {
         })
     }
 
-    /// Commits wait when the disk of a synchronous standby fails, but its replacement may take less than [`MAX_GAP`].
-    fn has_disk_fault(&self, period: &RangeInclusive<Instant>) -> bool {
-        (self.faults.iter()).any(|it| matches!(it.kind, Kind::Disk(_)) && period.contains(&it.at))
+    /// Commits wait when the disk of a synchronous standby fails, and after some tamperings, but the remedy may take less than
+    /// [`MAX_GAP`].
+    fn has_short_stall(&self, period: &RangeInclusive<Instant>) -> bool {
+        let mut faults = self.faults.iter().filter(|it| period.contains(&it.at));
+        faults.any(|it| match it.kind {
+            Kind::Tamper(tampering) => tampering.may_stop_writes(),
+            kind => matches!(kind, Kind::Disk(_)),
+        })
     }
 
     /// Returns when the router's clients began to commit.
