@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::event::Event;
 use super::hardship::Hardship;
 
-const CONDITIONS: [Hardship; 11] = [
+const CONDITIONS: [Hardship; 14] = [
     Hardship::None,
     Hardship::CrashRecovery,
     Hardship::FullDisk,
@@ -18,6 +18,9 @@ const CONDITIONS: [Hardship; 11] = [
     Hardship::LostStoreServer,
     Hardship::StandbyWithoutStore,
     Hardship::Maintenance,
+    Hardship::DeletedPasswords,
+    Hardship::EmptiedConninfo,
+    Hardship::LostControlFile,
 ];
 
 const SWITCHOVER: Event = Event::Switchover { is_named: false };
@@ -99,6 +102,8 @@ fn has_meaning(hardship: Hardship, event: Event) -> bool {
         (Hardship::Maintenance, Event::None | Event::LoseLeader | SWITCHOVER) => false,
         // The loss of the host ends these conditions.
         (Hardship::FullDisk | Hardship::Hang, Event::LoseLeader) => false,
+        // The leader gives up its lock, so an action would meet another leader.
+        (Hardship::LostControlFile, _) => event == Event::None,
         (_, Event::LoseStandby) => !hardship.affects_primary(),
         _ => true,
     }

@@ -44,6 +44,12 @@ pub(super) enum Hardship {
     LostStoreServer,
     StandbyWithoutStore,
     Maintenance,
+    /// The password file of both standbys is deleted.
+    DeletedPasswords,
+    /// `ALTER SYSTEM` has emptied `primary_conninfo` of the candidate.
+    EmptiedConninfo,
+    /// The primary loses `pg_control`, and is killed. Its agent runs.
+    LostControlFile,
     /// A query blocks the replay of one standby.
     BlockedReplay,
     DelayedReplay,
@@ -93,6 +99,7 @@ pub(super) enum Burden {
     Frozen(BTreeSet<Pid>),
     StoreServer,
     Maintenance(Implementation),
+    LostData(usize, Implementation),
     Session(JoinHandle<Result<()>>),
     All(Vec<Burden>),
     /// A task that runs until the pointer is dropped.
@@ -129,6 +136,10 @@ impl Burden {
                     .control_by(implementation, &["resume", SCOPE])
                     .await?;
             }
+            Burden::LostData(member, implementation) => {
+                let reinit = ["reinit", SCOPE, &cluster.agents[member].name, "--force"];
+                cluster.control_by(implementation, &reinit).await?;
+            }
             Burden::All(burdens) => {
                 for burden in burdens {
                     Box::pin(burden.end(cluster)).await?;
@@ -157,6 +168,9 @@ impl Hardship {
             Hardship::LostStoreServer => "etcd server down",
             Hardship::StandbyWithoutStore => "standby without etcd",
             Hardship::Maintenance => "maintenance mode",
+            Hardship::DeletedPasswords => "password files deleted",
+            Hardship::EmptiedConninfo => "primary_conninfo emptied",
+            Hardship::LostControlFile => "pg_control deleted",
             Hardship::BlockedReplay => "blocked standby",
             Hardship::DelayedReplay => "delayed standby",
             Hardship::GrowingBacklog => "growing backlog",
@@ -176,7 +190,10 @@ impl Hardship {
     pub(super) fn affects_primary(self) -> bool {
         matches!(
             self,
-            Hardship::CrashRecovery | Hardship::FullDisk | Hardship::Hang
+            Hardship::CrashRecovery
+                | Hardship::FullDisk
+                | Hardship::Hang
+                | Hardship::LostControlFile
         )
     }
 
@@ -235,6 +252,25 @@ impl Hardship {
                     .control_by(implementation, &["pause", SCOPE, "--wait"])
                     .await?;
                 (Burden::Maintenance(implementation), Duration::ZERO)
+            }
+            Hardship::DeletedPasswords => {
+                for member in cluster.others(roles.leader) {
+                    std::fs::remove_file(cluster.agents[member].dir.join("pgpass"))?;
+                }
+                (Burden::None, SHORT_DELAY)
+            }
+            Hardship::EmptiedConninfo => {
+                let port = standby.postgres_port;
+                sql::execute(port, "ALTER SYSTEM SET primary_conninfo = ''").await?;
+                sql::execute(port, "SELECT pg_reload_conf()").await?;
+                (Burden::None, SHORT_DELAY)
+            }
+            Hardship::LostControlFile => {
+                await_renewal(cluster).await?;
+                let agent = &cluster.agents[roles.leader];
+                std::fs::remove_file(agent.data_dir().join("global/pg_control"))?;
+                agent.sigkill_postmaster()?;
+                (Burden::LostData(roles.leader, implementation), SHORT_DELAY)
             }
             Hardship::BlockedReplay => {
                 let burden = block_replay(cluster, primary, standby.postgres_port).await?;
