@@ -27,7 +27,7 @@ const BASE: &str = "postgresql.base.conf";
 const STANDBY_SIGNAL: &str = "standby.signal";
 const SYNCHRONOUS_NAMES: &str = "synchronous_standby_names";
 
-/// The files whose whole content is the agent's, each with a text that another program might write.
+/// The files that the agent writes, each with a text that another program might write.
 const OWNED_FILES: [(&str, &str); 5] = [
     (PASSWORDS, "*:*:*:replicator:of another cluster\n"),
     (
@@ -64,7 +64,7 @@ pub(crate) struct Tampering {
 enum Change {
     Delete,
     Overwrite(&'static str),
-    Append(&'static str),
+    Prepend(&'static str),
     MakeUnreadable,
     /// libpq ignores a password file that others can read.
     MakePublic,
@@ -72,7 +72,6 @@ enum Change {
 }
 
 /// What a repair must bring back.
-#[derive(Debug, PartialEq)]
 struct State {
     content: Value,
     mode: String,
@@ -85,7 +84,7 @@ impl Tampering {
         let ((file, text), (setting, value)) = (pick(dice, &OWNED_FILES), pick(dice, &SETTINGS));
         let (subject, change) = match dice.random_range(0..16) {
             0..9 => {
-                let changes = [Delete, Overwrite(text), Append(text), MakeUnreadable];
+                let changes = [Delete, Overwrite(text), Prepend(text), MakeUnreadable];
                 (file, pick(dice, &changes))
             }
             9 => (PASSWORDS, MakePublic),
@@ -146,9 +145,7 @@ impl Tampering {
             if let Ok(Some(id)) = self.problem(agent).await {
                 problem.set(Some(id));
             }
-            let now = State::of(agent, &path).await?;
-            ensure!(now == before, "{now:?} in place of {before:?}");
-            Ok(())
+            State::of(agent, &path).await?.verify_is(&before)
         })
         .await;
         if let Err(error) = repair {
@@ -184,7 +181,7 @@ impl Tampering {
         match self.change {
             Change::Delete => fs::remove_file(path)?,
             Change::Overwrite(text) => fs::write(path, text)?,
-            Change::Append(text) => fs::write(path, fs::read_to_string(path)? + text)?,
+            Change::Prepend(text) => fs::write(path, text.to_owned() + &fs::read_to_string(path)?)?,
             Change::MakeUnreadable => fs::set_permissions(path, Permissions::from_mode(0o000))?,
             Change::MakePublic => fs::set_permissions(path, Permissions::from_mode(0o644))?,
             Change::AlterSystem(value) => {
@@ -208,7 +205,11 @@ impl Tampering {
 impl State {
     /// Reads the file, and the settings on a new connection, which also tests the access rules that are in effect.
     async fn of(agent: &Agent, path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
+        let mut text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
+        // libpq uses the first line that matches, and the later ones may be another cluster's.
+        if path.ends_with(PASSWORDS) {
+            text.truncate(text.find('\n').unwrap_or(text.len()));
+        }
         // The agent changes these lines by itself.
         let is_stable = |line: &&str| {
             !line.starts_with(SYNCHRONOUS_NAMES)
@@ -222,5 +223,17 @@ impl State {
             mode: format!("{:o}", path.metadata()?.permissions().mode()),
             settings: sql::text(agent.postgres_port, SETTINGS_QUERY).await?,
         })
+    }
+
+    fn verify_is(&self, before: &State) -> Result<()> {
+        let State {
+            content,
+            mode,
+            settings,
+        } = self;
+        ensure!(*mode == before.mode, "the mode is {mode}");
+        ensure!(*content == before.content, "the file has {content}");
+        ensure!(*settings == before.settings, "the settings are {settings}");
+        Ok(())
     }
 }
