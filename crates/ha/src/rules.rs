@@ -750,9 +750,9 @@ rules! {
         remedy: "Check whether the file system is mounted.",
     }
     DataNotPostgresql = "data.not-postgresql" {
-        condition: "A data directory with files that are not a PostgreSQL cluster is never changed.",
+        condition: "The agent does not change a data directory that has files, but no `global/pg_control`.",
         reason: "The files may be the only copy of something else.",
-        remedy: "Move the files away, or correct `postgresql.data_dir`.",
+        remedy: "Move the files away, or correct `postgresql.data_dir`. If a cluster has lost its control file, run `primacy reinit`.",
     }
     DataLostWal = "data.lost-wal" {
         condition: "A member neither leads nor votes while it has less WAL than the primary has published for it, or than it has sent to \

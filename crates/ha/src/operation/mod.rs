@@ -10,7 +10,7 @@ mod tests;
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, DataDirectory};
+use primacy_model::{Cluster, DataDirectory, Observation};
 
 use self::state::PendingOperation;
 use crate::decision::{Job, Step, Upstream};
@@ -98,14 +98,20 @@ pub(crate) fn restart(
 /// Returns whether the operation replaces the data directory. Damage is no obstacle, unless the directory may hold something other than a
 /// cluster.
 pub(crate) fn replaces_data(s: &Situation<'_>, operation: &PendingOperation) -> bool {
-    matches!(operation, PendingOperation::Reinitialize { .. })
-        && matches!(
-            s.server.data_directory,
-            DataDirectory::Valid
-                | DataDirectory::Empty
-                | DataDirectory::HalfRewound(_)
-                | DataDirectory::Incomplete(_)
-        )
+    matches!(operation, PendingOperation::Reinitialize { .. }) && is_replaceable(s.server)
+}
+
+/// Returns whether a reinitialization may delete the content of the data directory.
+pub(crate) fn is_replaceable(server: &Observation) -> bool {
+    match server.data_directory {
+        // Without a usable control file, `PG_VERSION` shows that the files are those of a cluster.
+        DataDirectory::Foreign(_) | DataDirectory::Unreadable(_) => server.major_version.is_some(),
+        DataDirectory::Hanging(_) => false,
+        DataDirectory::Valid
+        | DataDirectory::Empty
+        | DataDirectory::HalfRewound(_)
+        | DataDirectory::Incomplete(_) => true,
+    }
 }
 
 /// Returns the default timeout of a planned restart. `primary_start_timeout: 0` applies only after a crash.

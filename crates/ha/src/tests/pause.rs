@@ -438,8 +438,14 @@ fn operator_reinitialize_in_a_paused_cluster() {
     );
     let foreign = asked(|w| {
         w.server.data_directory = DataDirectory::Foreign("holds photographs".into());
+        w.server.major_version = None;
     });
     assert_eq!(foreign.because(Rule::DataNotPostgresql), Step::Wait);
+    for damaged in [DataDirectory::Foreign, DataDirectory::Unreadable] {
+        let mut world = asked(|w| w.server.major_version = Some(17));
+        world.server.data_directory = damaged("no usable control file".into());
+        assert!(copies(&world.step()));
+    }
     let copied = paused(
         World::of("pg2")
             .stopped(ControlState::InProduction)
