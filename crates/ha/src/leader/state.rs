@@ -27,11 +27,12 @@ pub struct PromotionProgress {
     pub attempts: u32,
     /// Whether the standby has the leader's WAL without its archive. `None` if it has no `restore_command`.
     pub archive_is_optional: Option<bool>,
-    /// The timeline whose first checkpoint is complete.
+    /// The timeline whose first checkpoint is complete. Nothing can undo a checkpoint.
     pub checkpoint_done: Option<Timeline>,
     /// The first checkpoint of the timeline is running in the background.
     pub checkpoint_running: bool,
-    /// The timeline up to which `/history` is correct.
+    /// The timeline up to which `/history` was written. It prevents endless writes if the history skips a timeline. Each change of the
+    /// key clears it.
     pub history_done: Option<Timeline>,
     /// When the last write of `/history` failed.
     pub history_failed_at: Option<Moment>,

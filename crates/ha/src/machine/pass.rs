@@ -183,6 +183,10 @@ impl Machine {
         if cluster.is_unlocked() && self.last_healthy.is_some() {
             return;
         }
+        // Someone may have edited the key.
+        if (self.last_healthy.as_ref()).is_some_and(|it| it.history != cluster.history) {
+            self.memory.promotion.history_done = None;
+        }
         let mut view = cluster.clone();
         if cluster.leader_member().is_none()
             && let (Some(leader), Some(before)) = (cluster.leader_name(), &self.last_healthy)

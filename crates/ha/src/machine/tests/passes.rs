@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use primacy_model::{ControlState, DataDirectory, Lsn, Process, Readiness, Role};
+use primacy_model::{ControlState, DataDirectory, History, Lsn, Process, Readiness, Role};
 
-use crate::tests::driver::{Driver, TTL, kills, synchronous};
+use crate::tests::driver::{Driver, TTL, kills, step_of, synchronous};
 use crate::tests::world::{self, World};
 use crate::{
     Action, Answer, CallbackEvent, Event, FenceOrder, Job, JobProgress, JobReport, Lease,
-    OperatorRequest, RenewalResult, StepOutcome, StoreKey, StoreStep,
+    LocalStep, OperatorRequest, RenewalResult, Step, StepOutcome, StoreKey, StoreStep,
 };
 
 #[test]
@@ -931,5 +931,18 @@ fn a_slow_observation_does_not_outdate_the_reports_of_the_candidates() {
             .iter()
             .any(|it| matches!(it, Action::ReadCluster { .. }));
         assert!(!begins_again || driver.saw(is_stop), "{queue:?}");
+    }
+}
+
+#[test]
+fn each_edit_of_the_history_is_undone_once() {
+    let mut driver = Driver::leading();
+    let writes =
+        |it: &&Action| matches!(step_of(it), Some(Step::Local(LocalStep::WriteHistory(_))));
+    for edit in [r#"[[1,5,"r","t","pg9"]]"#, r#"[[1,6,"r","t","pg9"]]"#] {
+        driver.seen.clear();
+        driver.cluster.history = History::from_json(edit);
+        driver.pass_time(TTL, |_| false);
+        assert_eq!(driver.seen.iter().filter(writes).count(), 1, "{edit}");
     }
 }
