@@ -62,7 +62,8 @@ impl Machine {
         let me = &self.local.name;
         let remedy = match crate::operation::is_replaceable(server) {
             true => format!("run `primacy reinit {scope} {me}`"),
-            false => "provide an empty data directory, into which the agent then clones the leader".into(),
+            false => "provide an empty data directory, into which the agent then clones the leader"
+                .into(),
         };
         let text = format!(
             "{me} is not started: {cause}. Check the volume and the permissions of its data directory. If that data is lost, and \
