@@ -133,7 +133,7 @@ pub struct Memory {
     pub sync: SyncProgress,
     /// When this member asked to leave synchronous replication.
     pub sync_withdrawn_at: Option<Moment>,
-    /// Parameters that wait for a restart.
+    /// Parameters that wait for a restart. A new postmaster clears them, and the agent compares the files every 10 s.
     pub pending_restart: Option<PendingRestart>,
     /// A restart that was scheduled.
     pub scheduled_restart: Option<ScheduledRestart>,

@@ -21,22 +21,23 @@ pub struct SlotsProgress {
     pub working_in: BTreeSet<String>,
     /// Earliest retry for each database in which a change failed.
     pub failed_in: BTreeMap<String, Moment>,
-    /// Logical slots of this standby that cannot be moved, because WAL that they need is gone.
+    /// Logical slots of this standby that cannot be moved, because WAL that they need is gone. Only a new slot cures that, so a name
+    /// stays until its slot is copied or dropped, or the server is promoted.
     pub stuck: BTreeSet<String>,
-    /// Earliest time for the next copy of each slot.
+    /// Earliest time for the next copy of each slot, because a copy restarts the server. Whether a copy is needed is observed.
     pub copy_at: BTreeMap<String, Moment>,
     /// Logical slots of this standby that may lack catalog rows if they were used after a promotion, with the
     /// `catalog_xmin` of the primary's slot when the primary began to hold rows back for this standby.
     pub unready: BTreeMap<String, Option<u64>>,
-    /// The postmaster to which `unready` refers.
+    /// The postmaster to which `unready` refers. Under another one, all slots count as unready again, which is the safe side.
     pub unready_in: Option<PostmasterIdentity>,
     /// A comparison with the primary's slots is running.
     pub comparing: bool,
-    /// The result of the last comparison.
+    /// The result of the last comparison. The next one replaces it, and a slot that is gone leaves it at once.
     pub findings: SlotFindings,
     /// The time of the last comparison.
     pub compared_at: Option<Moment>,
-    /// `hot_standby_feedback` must be on.
+    /// `hot_standby_feedback` must be on. [data.repair-files] keeps the files at that value, also after `ALTER SYSTEM`.
     pub hot_standby_feedback: bool,
     /// The slots for `synchronized_standby_slots`.
     pub standby_slots: Vec<String>,
