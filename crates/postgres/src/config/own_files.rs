@@ -17,6 +17,8 @@ use crate::config::recovery::is_recovery_guc;
 use crate::{Error, Server, Settings};
 
 const STANDBY_SIGNAL: &str = "standby.signal";
+const IS_IN_RECOVERY: &str = "SELECT 1 WHERE pg_catalog.pg_is_in_recovery()";
+const STREAMS: &str = "SELECT 1 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -36,8 +38,17 @@ pub(crate) struct OwnFiles {
     pub(crate) passwords: String,
 }
 
+/// Whether the server is in recovery, as far as its files depend on that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recovery {
+    None,
+    /// An operator's promotion may be in progress. PostgreSQL then ends the stream, removes `standby.signal`, and is still in recovery.
+    WithoutStream,
+    Streaming,
+}
+
 impl OwnFiles {
-    fn changes(&self, settings: &Settings, is_standby: bool) -> Vec<ChangedFile> {
+    fn changes(&self, settings: &Settings, recovery: Recovery) -> Vec<ChangedFile> {
         let mut found = Vec::new();
         let mut note = |path: PathBuf, change: Option<FileChange>| {
             found.extend(change.map(|change| ChangedFile { path, change }));
@@ -53,12 +64,13 @@ impl OwnFiles {
             let auto_conf = settings.data_dir.join(AUTO_CONF);
             note(auto_conf.clone(), change_of_auto_conf(&auto_conf, settings));
         }
-        if is_standby {
+        if recovery != Recovery::None {
             let is_usable = pgpass::provides(&settings.pgpass, &self.passwords);
             let change = |is_changed: bool| is_changed.then_some(FileChange::Replication);
             note(settings.pgpass.clone(), change(!is_usable));
             let signal = settings.data_dir.join(STANDBY_SIGNAL);
-            note(signal, change(lacks_signal(&settings.data_dir)));
+            let is_lost = recovery == Recovery::Streaming && lacks_signal(&settings.data_dir);
+            note(signal, change(is_lost));
         }
         found
     }
@@ -126,7 +138,7 @@ fn lacks_signal(data_dir: &Path) -> bool {
 
 impl Server {
     /// Compares the files with what the agent has written, and keeps the result for the next observations.
-    pub(crate) async fn look_for_changed_files(&self, is_standby: bool, deadline: Instant) {
+    pub(crate) async fn look_for_changed_files(&self, recovery: Recovery, deadline: Instant) {
         // The password file may be on a network volume that hangs. It must not take one thread after the other.
         let Ok(permit) = Arc::clone(&self.inner.comparing).try_lock_owned() else {
             return;
@@ -134,7 +146,7 @@ impl Server {
         let (settings, own) = (self.settings(), self.memory(|it| it.own_files.clone()));
         let compare = move || {
             let _permit = permit;
-            Ok((own.changes(&settings, is_standby), own))
+            Ok((own.changes(&settings, recovery), own))
         };
         let compared = self.disk("comparing files", deadline, compare).await;
         // The agent's own write may have overlapped the comparison.
@@ -152,7 +164,7 @@ impl Server {
         let _writing = self.lock_files(deadline).await?;
         let signal = self.settings().data_dir.join(STANDBY_SIGNAL);
         let signal = match paths.contains(&signal) {
-            true => self.restore_standby_signal(deadline).await,
+            true => self.restore_signal_if(STREAMS, deadline).await,
             false => Ok(()),
         };
         let (settings, own) = (self.settings(), self.memory(|it| it.own_files.clone()));
@@ -175,6 +187,11 @@ impl Server {
     /// Writes `standby.signal` again if a running standby has lost it. Without the file, PostgreSQL fails in its promotion, and the next
     /// `pg_ctl start` would create a second primary.
     pub(crate) async fn restore_standby_signal(&self, deadline: Instant) -> Result<(), Error> {
+        self.restore_signal_if(IS_IN_RECOVERY, deadline).await
+    }
+
+    /// Writes a missing `standby.signal` if `sql` returns a row after the file was found missing.
+    async fn restore_signal_if(&self, sql: &str, deadline: Instant) -> Result<(), Error> {
         let postmaster = self.running(deadline).await?;
         // A promotion removes the file before recovery ends.
         let is_lost = move |data_dir: &Path| {
@@ -184,7 +201,6 @@ impl Server {
         if !self.in_data_dir(what, deadline, is_lost).await? {
             return Ok(());
         }
-        let sql = "SELECT 1 WHERE pg_catalog.pg_is_in_recovery()";
         if self.query(sql, deadline).await?.is_empty() {
             return Ok(());
         }

@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use primacy_model::{
     DataDirectory, ForeignStart, Lsn, Observation, PostmasterIdentity, Process, Readiness,
-    ReplicationSlot, SlotKind, Timeline, WalReceiver, WalSender, WalStatus,
+    ReplicationSlot, ReplicationState, SlotKind, Timeline, WalReceiver, WalSender, WalStatus,
 };
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::config::files::AUTO_CONF;
+use crate::config::own_files::Recovery;
 use crate::data::backup_label::is_backup;
 use crate::data::copy_marker;
 use crate::data::read_only;
@@ -172,9 +173,13 @@ impl Server {
             if options.slots {
                 let wal = observation.wal.as_ref();
                 let is_standby = wal.map_or(files.recovery_signal, |it| !it.is_primary());
+                let recovery = match wal.and_then(WalStatus::replication_state) {
+                    _ if !is_standby || files.asked_to_promote => Recovery::None,
+                    Some(ReplicationState::Streaming) => Recovery::Streaming,
+                    _ => Recovery::WithoutStream,
+                };
                 let soon = deadline.min(Instant::now() + COMPARISON_TIMEOUT);
-                self.look_for_changed_files(is_standby && !files.asked_to_promote, soon)
-                    .await;
+                self.look_for_changed_files(recovery, soon).await;
             }
             observation.changed_files = self.memory(|memory| memory.changed_files.clone());
         }
