@@ -29,8 +29,17 @@ impl Facts<'_> {
                 .filter(|it| it.member == member || *it.member == **leader);
             problems.any(|it| it.is_about(ProblemKind::Overridden, setting))
         };
+        let hosts = Vec::from_iter(self.members.keys().filter_map(|it| self.profile(it)));
+        let copied = self.members.keys().filter_map(|name| {
+            let host = other_host(self.profile(name)?, &hosts)?;
+            let text = format!(
+                "{name} has the TLS certificate of another member's host, {host}, so clients with `sslmode=verify-full` refuse its \
+                 PostgreSQL. Install its own certificate and private key, and run `primacy reload`"
+            );
+            Some(Problem::new(ProblemKind::Differs, name, text))
+        });
         let problem = |Member { name, .. }: &Member| {
-            let found = compare(ours, self.profile(name)?, |setting| {
+            let found = compare(ours, self.profile(name)?, &hosts, |setting| {
                 is_overridden(name, setting)
             });
             let more = match found.len().saturating_sub(MAX_LISTED) {
@@ -41,17 +50,26 @@ impl Facts<'_> {
             let text = format!("{name} differs from the leader {leader}: {list}{more}");
             (!found.is_empty()).then(|| Problem::new(ProblemKind::Differs, name, text))
         };
-        self.possible_leaders().filter_map(problem).collect()
+        Problem::joined(
+            copied
+                .chain(self.possible_leaders().filter_map(problem))
+                .collect(),
+        )
     }
 }
 
-fn compare(leader: &Profile, candidate: &Profile, is_known: impl Fn(&str) -> bool) -> Vec<String> {
+fn compare(
+    leader: &Profile,
+    candidate: &Profile,
+    hosts: &[&Profile],
+    is_known: impl Fn(&str) -> bool,
+) -> Vec<String> {
     let mut found = Vec::from_iter(access_rules(leader, candidate));
     if let (Some(ours), Some(theirs)) = (&leader.user_mappings, &candidate.user_mappings) {
         let missing = ours.iter().find(|it| !theirs.contains(it));
         found.extend(missing.map(|it| format!("pg_ident.conf lacks `{it}`")));
     }
-    found.extend(certificate(leader, candidate));
+    found.extend(certificate(leader, candidate).filter(|_| other_host(leader, hosts).is_none()));
     // A resource that only one profile has belongs to an object that is being created or dropped.
     for (name, ours) in leader
         .resources
@@ -134,29 +152,29 @@ fn access_rules(leader: &Profile, candidate: &Profile) -> Option<String> {
     })
 }
 
-/// Returns the names that only the leader's certificate has, or the leader's own name in place of the candidate's. Names of single hosts are
-/// expected, if the candidate has as many.
+/// Returns whether a name in a certificate is that of this member's host.
+fn is_own(name: &str, own: &Profile) -> bool {
+    let label = |name: &str| name.split('.').next().unwrap_or_default().to_lowercase();
+    match name.parse::<std::net::IpAddr>() {
+        Ok(_) => own.addresses.contains(name),
+        Err(_) => own.addresses.iter().any(|it| label(it) == label(name)),
+    }
+}
+
+/// Returns the one of the `hosts` that a member's certificate names in place of its own. A clone has the files of its source.
+fn other_host<'a>(member: &'a Profile, hosts: &[&Profile]) -> Option<&'a str> {
+    let names = member.certificate_names.as_ref()?.iter();
+    let mut names = names.map(String::as_str).filter(|it| !super::is_local(it));
+    let fits = (names.clone()).any(|it| it.starts_with("*.") || is_own(it, member));
+    names.find(|name| !fits && hosts.iter().any(|it| is_own(name, it)))
+}
+
+/// Returns the names that only the leader's certificate has. Names of single hosts are expected, if the candidate has as many.
 fn certificate(leader: &Profile, candidate: &Profile) -> Option<String> {
     let (ours, theirs) = (
         leader.certificate_names.as_ref()?,
         candidate.certificate_names.as_ref()?,
     );
-    let label = |name: &str| name.split('.').next().unwrap_or_default().to_lowercase();
-    let is_own = |name: &str, own: &Profile| match name.parse::<std::net::IpAddr>() {
-        Ok(_) => own.addresses.contains(name),
-        Err(_) => own.addresses.iter().any(|it| label(it) == label(name)),
-    };
-    // A clone has the files of its source.
-    if let Some(name) = theirs
-        .iter()
-        .find(|it| is_own(it, leader) && !super::is_local(it))
-        && !(theirs.iter())
-            .any(|it| it.starts_with("*.") || is_own(it, candidate) && !super::is_local(it))
-    {
-        return Some(format!(
-            "PostgreSQL's certificate is for the leader's host {name}, and not for its own"
-        ));
-    }
     let only = |names: &BTreeSet<String>, others: &BTreeSet<String>, own: &Profile| {
         let has_wildcard = |name: &str| {
             name.split_once('.')
@@ -291,10 +309,11 @@ mod tests {
                 names(&["db2.example"]),
                 "PostgreSQL's certificate is not valid for db.example",
             ),
+            // The leader has the wrong certificate.
             (
-                names(&["db1.example"]),
-                names(&["db1.example"]),
-                "PostgreSQL's certificate is for the leader's host db1.example, and not for its own",
+                names(&["db2.example", "10.0.0.2"]),
+                names(&["db2.example"]),
+                "",
             ),
             (
                 names(&["db1.example", "db2.example"]),
@@ -307,8 +326,27 @@ mod tests {
                 addresses: [format!("db{number}"), format!("10.0.0.{number}")].into(),
                 ..serde_json::from_value(document.clone()).unwrap()
             };
-            let found = compare(&profile(&leader, 1), &profile(&candidate, 2), |_| false);
+            let hosts = [&profile(&leader, 1), &profile(&candidate, 2)];
+            let found = compare(hosts[0], hosts[1], &hosts, |_| false);
             assert_eq!(found.join("; "), expected, "{leader} {candidate}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_of_any_other_member_is_found() {
+        let host = |number: u8, names: &[&str]| Profile {
+            addresses: [format!("db{number}"), "localhost".into()].into(),
+            certificate_names: Some(names.iter().map(|it| it.to_string()).collect()),
+            ..Profile::default()
+        };
+        for (names, expected) in [
+            (&["db3.example", "localhost"][..], Some("db3.example")),
+            (&["db2.example", "db3.example"], None),
+            (&["*.example", "db3.example"], None),
+            (&["db.example"], None),
+        ] {
+            let hosts = [&host(1, &[]), &host(2, names), &host(3, &[])];
+            assert_eq!(other_host(hosts[1], &hosts), expected);
         }
     }
 }
