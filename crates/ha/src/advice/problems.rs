@@ -42,7 +42,9 @@ impl Machine {
             return None;
         };
         let me = &self.local.name;
-        let text = format!("{me} is not started: {cause}. Run `primacy reinit {scope} {me}`");
+        let text = format!(
+            "{me} is not started: {cause}. Run `primacy reinit {scope} {me}`, or delete that file if you have replaced the data since"
+        );
         Some((ProblemKind::Diverged, text))
     }
 
