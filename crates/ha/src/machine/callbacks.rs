@@ -141,10 +141,12 @@ impl Machine {
         let (callbacks, server) = (&self.callbacks, &self.server);
         let may_have_address = match callbacks.role {
             Some(role) => matches!(role, Role::Primary | Role::StandbyLeader),
-            // The agent before this one may have ended without a callback. After a clean shutdown, it has run `on_stop`.
+            // The agent before this one may have ended without a callback. It has run `on_stop` only if it has shut the server down,
+            // and then it has left `standby.signal`.
             None => {
                 let state = server.control.as_ref().map(|it| it.state);
-                is_a_primarys(server) && state != Some(ControlState::ShutDown) && self.has_rival()
+                let was_announced = state == Some(ControlState::ShutDown) && server.recovery_signal;
+                is_a_primarys(server) && !was_announced && self.has_rival()
             }
         };
         let has_lost_lock = match self.global.pause {

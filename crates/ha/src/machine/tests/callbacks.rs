@@ -60,6 +60,13 @@ fn callbacks_after_every_kind_of_start() {
             at_rest(standby_cluster(World::of("pg2"))),
             &[(OnStart, Replica)],
         ),
+        (
+            "a former primary that was stopped by hand",
+            World::of("pg2")
+                .stopped(ControlState::ShutDown)
+                .with(|w| w.server.recovery_signal = false),
+            &[(OnRoleChange, Demoted), (OnStart, Replica)],
+        ),
     ] {
         let mut driver = Driver::starting(world);
         driver.pass_time(3 * CYCLE, |_| false);
