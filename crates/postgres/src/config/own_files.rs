@@ -178,10 +178,15 @@ impl Server {
         if results.iter().any(|it| matches!(it, Ok(true))) {
             self.reload(deadline).await?;
         }
-        results
+        let errors = results
             .into_iter()
-            .try_for_each(|it| it.map(drop))
-            .and(signal)
+            .filter_map(Result::err)
+            .chain(signal.err());
+        let texts = Vec::from_iter(errors.map(|it| primacy_model::chain(&it)));
+        match texts.is_empty() {
+            true => Ok(()),
+            false => Err(Error::NotPossible(texts.join("; "))),
+        }
     }
 
     /// Writes `standby.signal` again if a running standby has lost it. Without the file, PostgreSQL fails in its promotion, and the next
