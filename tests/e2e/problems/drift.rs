@@ -114,12 +114,24 @@ mod quick {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edited_access_rules_and_edits_in_a_pause_stay_and_are_reported() -> Result<()> {
-    let cluster = members(2).steady().start().await?;
+    let mut cluster = members(2).steady().start().await?;
+    cluster.synchronous_standby().await?;
     let leader = cluster.leader().await?;
     let (data, standby) = (cluster.agents[leader].data_dir(), 1 - leader);
     let (rule, line) = ("host app all all reject\n", "work_mem = '77MB'\n");
     append(&data.join("pg_hba.conf"), rule)?;
     wait_shown(&cluster, leader, ProblemKind::ChangedFile, "pg_hba.conf on").await?;
+    let limit = cluster.timing.recovery();
+    cluster.agents[standby].sigterm(limit).await?;
+    wait(&cluster, "asynchronous commits", async || {
+        let port = cluster.agents[leader].postgres_port;
+        let names = sql::text(port, "SHOW synchronous_standby_names").await?;
+        ensure!(names.is_empty(), "{names}");
+        Ok(())
+    })
+    .await?;
+    cluster.start_agent(standby)?;
+    cluster.wait_healthy().await?;
     contains(&fs::read_to_string(data.join("pg_hba.conf"))?, rule)?;
     cluster.control_ok(&["reload", SCOPE, "--force"]).await?;
     wait_ended(&cluster, leader, ProblemKind::ChangedFile).await?;

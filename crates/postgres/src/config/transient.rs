@@ -66,7 +66,7 @@ impl Server {
     /// Writes the configuration file of a running server, and reloads.
     pub async fn apply_transient_settings(&self, deadline: Instant) -> Result<(), Error> {
         let applied = async {
-            self.write_files(None, deadline).await?;
+            self.write_parameters(None, deadline).await?;
             self.reload(deadline).await
         };
         let result = applied.await;

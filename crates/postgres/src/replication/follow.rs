@@ -125,7 +125,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), Error> {
         let target = self.as_started(target);
-        self.write_files(Some(&target), deadline).await?;
+        self.write_parameters(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         match self.check_files(deadline).await {
             // The reload has no effect.

@@ -53,7 +53,7 @@ impl Server {
 
     async fn end_stream(&self, target: &RecoveryTarget, deadline: Instant) -> Result<(), Error> {
         let target = self.as_started(target);
-        self.write_files(Some(&target), deadline).await?;
+        self.write_parameters(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         let late = || Error::deadline("the end of the WAL stream".to_owned());
         while readiness(&self.settings(), deadline).await == Readiness::NoAnswer {

@@ -74,7 +74,7 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), Error> {
         self.remember_synchronous_standby_names(value);
-        self.write_files(None, deadline).await?;
+        self.write_parameters(None, deadline).await?;
         self.reload(deadline).await?;
         // Outside of synchronous mode, `ALTER SYSTEM` may have set another value.
         let managed = self.settings().agent_parameters.contains(NAME);
