@@ -200,6 +200,34 @@ async fn a_pause_does_not_keep_a_silent_standby_synchronous() -> Result<()> {
     cluster.finish(ledger).await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reinit_announces_the_stop_and_the_start() -> Result<()> {
+    let callbacks = json!({"on_start": "echo called", "on_stop": "echo called"});
+    let builder = members(2).steady().postgresql("callbacks", callbacks);
+    let cluster = builder.start().await?;
+    let standby = 1 - cluster.wait_healthy().await?;
+    wait_logged(&cluster, standby, "called on_start replica").await?;
+    let agent = &cluster.agents[standby];
+    let before = agent.log().len();
+    let reinit = ["reinit", SCOPE, &agent.name, "--force", "--wait"];
+    cluster.control_ok(&reinit).await?;
+    wait(&cluster, "both callbacks", async || {
+        let log = agent.log();
+        let calls = log[before..]
+            .lines()
+            .filter_map(|it| it.strip_prefix("called "));
+        let calls = Vec::from_iter(calls.filter_map(|it| it.strip_suffix(SCOPE)));
+        ensure!(
+            calls == ["on_stop replica ", "on_start replica "],
+            "{calls:?}"
+        );
+        Ok(())
+    })
+    .await?;
+    cluster.pass();
+    Ok(())
+}
+
 /// A file stands for the virtual IP address. The first leader's server keeps running without its control file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_usable_control_file_gives_up_lock_and_address() -> Result<()> {

@@ -69,8 +69,15 @@ impl Machine {
         let (callbacks, role) = (&mut self.callbacks, self.memory.role);
         callbacks.was_demoted |= role == Role::Demoted;
         callbacks.is_doubted &= role.accepts_writes();
-        match self.job.as_ref().map(|it| &it.job) {
-            Some(Job::Stop { .. } | Job::CopyLogicalSlots { .. }) if !callbacks.has_stopped => {
+        let stops = |job: &Job| match job {
+            Job::Stop { .. } | Job::CopyLogicalSlots { .. } => true,
+            Job::Rewind { .. } | Job::CreateReplica { .. } => {
+                callbacks.role.is_some() && matches!(self.server.process, Process::Running(_))
+            }
+            _ => false,
+        };
+        match self.job.as_ref().map(|it| stops(&it.job)) {
+            Some(true) if !callbacks.has_stopped => {
                 // The server may have been stopped before it was ready.
                 callbacks.started = None;
                 callbacks.stopping_as.get_or_insert(role.for_callbacks());
