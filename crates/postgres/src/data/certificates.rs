@@ -36,13 +36,19 @@ impl KeptFile {
         })
     }
 
-    fn write(&self) -> Result<(), Error> {
+    fn write(&self, data_dir: &Path) -> Result<(), Error> {
         let path = &self.path;
         // The write reports a directory that cannot be created.
         let _ = path.parent().map(std::fs::create_dir_all);
         if let Some(target) = &self.link {
             remove(path)?;
             std::os::unix::fs::symlink(target, path).map_err(Error::file("write", path))?;
+        }
+        // A file to which only a link leads was not replaced, and may have been renewed meanwhile.
+        if let (Ok(file), Ok(data_dir)) = (path.canonicalize(), data_dir.canonicalize())
+            && !file.starts_with(data_dir)
+        {
+            return Ok(());
         }
         write_if_changed(path, &self.content, self.mode).map(drop)
     }
@@ -58,7 +64,7 @@ impl KeptCertificate {
         Some(KeptCertificate { path, names, files })
     }
 
-    fn restore(&self) -> Result<(), Error> {
+    fn restore(&self, data_dir: &Path) -> Result<(), Error> {
         // All hosts share a certificate with these names, and the source's may be newer.
         if self.files.len() == 2
             && CertificateNames::read(&self.path).is_some_and(|it| it.names == self.names.names)
@@ -66,7 +72,7 @@ impl KeptCertificate {
             return Ok(());
         }
         tracing::info!("keeping this host's {} and its key", self.path.display());
-        self.files.iter().try_for_each(KeptFile::write)
+        self.files.iter().try_for_each(|it| it.write(data_dir))
     }
 }
 
@@ -109,11 +115,40 @@ impl Server {
     /// Puts the certificates back, once the data directory is complete. A failure is logged: the data is still usable.
     pub(crate) async fn restore_certificates(&self, deadline: Instant) {
         let kept = self.memory(|memory| std::mem::take(&mut memory.certificates));
-        let restore = move || kept.iter().try_for_each(KeptCertificate::restore);
-        if let Err(error) = self.disk("restoring certificates", deadline, restore).await {
+        let restore = move |data_dir: &Path| {
+            let results = Vec::from_iter(kept.iter().map(|it| it.restore(data_dir)));
+            results.into_iter().collect::<Result<(), _>>()
+        };
+        if let Err(error) = self
+            .in_data_dir("restoring certificates", deadline, restore)
+            .await
+        {
             tracing::error!(
                 "this member may now have the certificate of another host. Install its own again: {error}"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_link_is_restored_without_touching_its_target() {
+        let root = tempfile::tempdir().unwrap();
+        let (data_dir, target) = (root.path().join("data"), root.path().join("own.key"));
+        let link = data_dir.join("server.key");
+        fs::create_dir(&data_dir).unwrap();
+        fs::write(&target, "old").unwrap();
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+        let kept = KeptFile::read(&link).unwrap();
+        fs::remove_dir_all(&data_dir).unwrap();
+        fs::write(&target, "renewed").unwrap();
+        kept.write(&data_dir).unwrap();
+        assert_eq!(link.read_link().unwrap(), target);
+        assert_eq!(fs::read_to_string(target).unwrap(), "renewed");
     }
 }
