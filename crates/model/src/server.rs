@@ -88,7 +88,7 @@ pub enum FileChange {
 /// The state of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum DataDirectory {
-    /// Missing, or nothing in it but dot entries and `lost+found`.
+    /// Missing, or nothing in it but dot entries, `lost+found`, and files that the agent generates.
     #[default]
     Empty,
     /// Holds a cluster: `global/pg_control` is there.

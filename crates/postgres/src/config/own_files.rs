@@ -127,6 +127,15 @@ fn change_of_auto_conf(path: &Path, settings: &Settings) -> Option<FileChange> {
     is_managed.then_some(FileChange::Other)
 }
 
+/// Returns whether a repair may have written this file of the data directory. One that overlaps an `rm -r` leaves such files behind.
+pub(crate) fn is_generated(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let has_header = || crate::read_lossy(path).is_ok_and(|it| it.starts_with(files::HEADER));
+    [STANDBY_SIGNAL, "patroni.dynamic.json"].contains(&&*name)
+        || name.ends_with(".base.conf")
+        || name.ends_with(".conf") && has_header()
+}
+
 fn is_missing(path: &Path) -> bool {
     matches!(path.try_exists(), Ok(false))
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::config::files::AUTO_CONF;
-use crate::config::own_files::Recovery;
+use crate::config::own_files::{self, Recovery};
 use crate::data::backup_label::is_backup;
 use crate::data::copy_marker;
 use crate::data::read_only;
@@ -306,7 +306,10 @@ pub(crate) fn data_directory(data_dir: &Path) -> DataDirectory {
             Ok(entry) => {
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
-                empty &= name.starts_with('.') || name == "lost+found";
+                empty = empty
+                    && (name.starts_with('.')
+                        || name == "lost+found"
+                        || own_files::is_generated(&entry.path()));
             }
             Err(error) => return unreadable(error),
         }
@@ -544,6 +547,11 @@ mod tests {
         assert_eq!(data_directory(&data), DataDirectory::Empty);
         std::fs::create_dir_all(data.join("lost+found")).unwrap();
         std::fs::write(data.join(".hidden"), "").unwrap();
+        std::fs::write(data.join("standby.signal"), "").unwrap();
+        assert_eq!(data_directory(&data), DataDirectory::Empty);
+        std::fs::write(data.join("pg_hba.conf"), "local all all peer").unwrap();
+        assert!(matches!(data_directory(&data), DataDirectory::Foreign(_)));
+        std::fs::write(data.join("pg_hba.conf"), crate::config::files::HEADER).unwrap();
         assert_eq!(data_directory(&data), DataDirectory::Empty);
         std::fs::create_dir(data.join("global")).unwrap();
         assert!(matches!(data_directory(&data), DataDirectory::Foreign(_)));
