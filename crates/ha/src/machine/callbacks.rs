@@ -114,6 +114,7 @@ impl Machine {
             role => role,
         };
         if self.memory.state != State::Running
+            || role == Role::Uninitialized
             || (self.job.as_ref()).is_some_and(|it| determines_state(&it.job))
             || !matches!(self.server.process, Process::Running(_)) && callbacks.started.is_none()
             || role == Role::Primary && !self.may_have_address(now)
@@ -174,8 +175,8 @@ impl Machine {
             return None;
         }
         self.callbacks.has_released = true;
-        // Without data, no start as a standby follows soon, which would tell the scripts that know only this role.
-        let role = if has_data {
+        // Not all scripts know `demoted`, so it must not kill their `on_stop`, nor be their only call during a whole clone.
+        let role = if has_data && !self.callbacks.has_stopped {
             Role::Demoted
         } else {
             Role::Replica

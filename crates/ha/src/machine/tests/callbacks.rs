@@ -134,7 +134,7 @@ fn a_leader_releases_its_address_however_it_loses_server_and_lock() {
             },
             &[
                 (OnStop, Primary),
-                (OnRoleChange, Demoted),
+                (OnRoleChange, Replica),
                 (OnRoleChange, Replica),
             ],
             &[],
