@@ -49,7 +49,15 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     }
     let cluster = match s.store {
         StoreView::Seen(cluster) => cluster,
-        StoreView::Unreachable => return Ok(unreachable_store(s, why)),
+        StoreView::Unreachable => {
+            let step = unreachable_store(s, why);
+            // Nothing may delay the demotion of a primary.
+            let is_idle = matches!(step, Step::Wait | Step::WaitUntil(_))
+                && s.job.is_none()
+                && !s.is_primary();
+            let repair = is_idle.then(|| changed_files::repair(s, true, why));
+            return Ok(repair.flatten().unwrap_or(step));
+        }
     };
     if let Some(step) = lost_lease(s, cluster, why) {
         return Ok(step);
@@ -166,7 +174,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     };
     if matches!(step, Step::Wait | Step::WaitUntil(_))
         && let Some(step) = new_store::publish_configuration(s, cluster, why)
-            .or_else(|| changed_files::repair(s, cluster, why))
+            .or_else(|| changed_files::repair(s, !cluster.is_unlocked(), why))
     {
         return Ok(step);
     }

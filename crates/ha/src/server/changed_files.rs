@@ -1,6 +1,6 @@
 //! Repairs the files of a running server that another program has changed.
 
-use primacy_model::{ChangedFile, Cluster, FileChange};
+use primacy_model::{ChangedFile, FileChange};
 
 use crate::decision::{LocalStep, LogLevel, Step};
 use crate::reasons::Reasons;
@@ -8,7 +8,7 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 
 /// Decides on a repair. Call it only if there is nothing else to do, so that it delays no failover.
-pub(crate) fn repair(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+pub(crate) fn repair(s: &Situation<'_>, may_have_leader: bool, why: &mut Reasons) -> Option<Step> {
     // A repair that fails, or that another program undoes at once, must let the pass end, because that publishes the member key.
     let repaired_at = s.memory.start.files_repaired_at;
     if s.wal().is_none() && !s.is_closed_standby()
@@ -18,7 +18,7 @@ pub(crate) fn repair(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         return None;
     }
     let is_repaired = |file: &&ChangedFile| match file.change {
-        FileChange::Replication if !s.is_primary() && !cluster.is_unlocked() => true,
+        FileChange::Replication if !s.is_primary() && may_have_leader => true,
         FileChange::Replication | FileChange::Other => !s.global.pause,
         FileChange::EditedRules => false,
     };

@@ -15,6 +15,11 @@ fn data_repair_files_by_role_and_pause() {
     for (situation, mut world, expected) in [
         ("a primary", primary(), &["recovery", "other"][..]),
         ("a standby", standby(), &["recovery", "other"]),
+        (
+            "a standby without the store",
+            standby().with(|w| w.reachable = false),
+            &["recovery", "other"],
+        ),
         ("a paused primary", paused(primary()), &[]),
         ("a paused standby", paused(standby()), &["recovery"]),
         (
