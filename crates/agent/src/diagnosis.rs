@@ -27,7 +27,7 @@ pub struct Diagnosis {
     /// The end of the last backup, if the agent watches the repository.
     pub last_backup: Option<Timestamp>,
     /// The periods that can be restored on the present timeline, in order. Known to the primary only.
-    pub restorable: Vec<primacy_postgres::backup::Period>,
+    pub restorable: Vec<primacy_model::Period>,
     /// The number of commits that repairs have erased since the agent started.
     pub lost_commits: u64,
     /// Known to the leader only.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use primacy_ha::PeerReport;
 use primacy_model::MemberName;
+use primacy_model::api::StatusDocument;
 use primacy_net::{HttpClient, HttpError};
 use tokio::time::Instant;
 
@@ -58,9 +59,7 @@ async fn ask(client: &HttpClient, name: &str, url: &str, deadline: Instant) -> O
         "Got response from {name} {url}: {}",
         String::from_utf8_lossy(&answer.body)
     );
-    let status = serde_json::from_slice(&answer.body)
-        .ok()
-        .and_then(|document| PeerReport::from_json(&document));
+    let status = StatusDocument::parse(&answer.body).and_then(|it| PeerReport::of(&it));
     if status.is_none() {
         tracing::debug!("{name} reports no WAL position");
     }
@@ -76,7 +75,8 @@ mod tests {
     #[test]
     fn documents_of_every_kind_are_read() {
         let read = |document: Value| {
-            PeerReport::from_json(&document).map(|status| (status.in_recovery, status.position.0))
+            PeerReport::of(&StatusDocument::from_json(&document))
+                .map(|status| (status.in_recovery, status.position.0))
         };
         let replica =
             json!({"role": "replica", "xlog": {"received_location": 5, "replayed_location": 7}});
@@ -109,10 +109,10 @@ mod tests {
 
     #[test]
     fn everything_that_a_race_needs_is_read() {
-        let status = PeerReport::from_json(&json!({
+        let status = PeerReport::of(&StatusDocument::from_json(&json!({
             "state": "running", "role": "replica", "xlog": {"received_location": 5}, "timeline": 3,
             "tags": {"failover_priority": 2}, "watchdog_failed": true,
-        }))
+        })))
         .unwrap();
         assert_eq!(status.timeline, Some(Timeline(3)));
         assert_eq!(status.tags.failover_priority(), 2);

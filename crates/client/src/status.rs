@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use primacy_model::{Lsn, Member, Problem, Timeline};
-use serde_json::Value;
+use primacy_model::api::{StatusDocument, Word};
+use primacy_model::{Lsn, Member, PendingRestart, Problem, Role, State, Timeline};
 
 use crate::Remote;
 
@@ -14,8 +14,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// What a member reports now. A field that it omits has its default, which is 0 for a WAL position.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    pub state: Option<String>,
-    pub role: Option<String>,
+    pub state: Option<Word<State>>,
     /// The server runs, and has reported its position and its start.
     pub is_running: bool,
     /// The server is not in recovery, whatever the role of its agent.
@@ -39,8 +38,7 @@ pub struct Status {
     /// The time by which the member's clock is ahead of this host's. Only [`Status::read`] knows it.
     pub clock_offset: SignedDuration,
     pub has_pending_restart: bool,
-    /// Each pending parameter, with its `old_value` and `new_value`.
-    pub pending: Value,
+    pub pending: PendingRestart,
     pub problems: Vec<Problem>,
 }
 
@@ -53,38 +51,34 @@ impl Status {
             .map(|it| clock_offset(it, sent, Timestamp::now()));
         Ok(Status {
             clock_offset: offset.unwrap_or_default(),
-            ..Self::parse(&serde_json::from_str(&answer.body).unwrap_or_default())
+            ..Self::of(&StatusDocument::parse(&answer.body).unwrap_or_default())
         })
     }
 
-    pub fn parse(document: &Value) -> Self {
-        let text = |key: &str| document[key].as_str();
-        let wal = &document["xlog"];
-        let lsn = |key: &str| wal[key].as_u64().map(Lsn);
-        let replayed = lsn("location").or(lsn("replayed_location"));
-        let started_at: Option<Timestamp> =
-            text("postmaster_start_time").and_then(|it| it.parse().ok());
+    pub fn of(document: &StatusDocument) -> Self {
+        let wal = document.xlog.clone().unwrap_or_default();
+        let (replayed, started_at) = (
+            wal.location.or(wal.replayed_location),
+            document.started_at(),
+        );
         Status {
-            state: text("state").map(str::to_owned),
-            role: text("role").map(str::to_owned),
-            is_running: text("state") == Some("running")
-                && replayed.is_some()
-                && started_at.is_some(),
-            is_primary: lsn("location").is_some(),
-            is_standby_leader: text("role") == Some("standby_leader"),
-            system_identifier: text("database_system_identifier").map(str::to_owned),
-            timeline: document["timeline"].as_u64().and_then(Timeline::known),
-            position: replayed.max(lsn("received_location")).unwrap_or_default(),
+            state: document.state.clone(),
+            is_running: document.is_running() && replayed.is_some() && started_at.is_some(),
+            is_primary: wal.location.is_some(),
+            is_standby_leader: document.has_role(Role::StandbyLeader),
+            system_identifier: document.database_system_identifier.clone(),
+            timeline: document.timeline,
+            position: replayed.max(wal.received_location).unwrap_or_default(),
             replayed: replayed.unwrap_or_default(),
-            streams: text("replication_state") == Some("streaming"),
-            is_replaying_local_wal: wal["replaying_local_wal"] == true,
-            is_replay_paused: wal["paused"] == true,
-            is_replay_delayed: wal["replay_delayed"] == true,
+            streams: document.streams(),
+            is_replaying_local_wal: wal.replaying_local_wal,
+            is_replay_paused: wal.paused,
+            is_replay_delayed: wal.replay_delayed,
             started_at: started_at.unwrap_or_default(),
             clock_offset: SignedDuration::ZERO,
-            has_pending_restart: document["pending_restart"] == true,
-            pending: document["pending_restart_reason"].clone(),
-            problems: Problem::list_from_json(&document["problems"]),
+            has_pending_restart: document.pending_restart,
+            pending: document.pending_restart_reason.clone().unwrap_or_default(),
+            problems: document.problems.clone(),
         }
     }
 

@@ -8,8 +8,9 @@ use itertools::Itertools;
 use primacy_client::check::Incident;
 use primacy_client::status::Status;
 use primacy_ha::PeerReport;
-use primacy_model::{Cluster, Leader, MemberName, Version};
-use serde_json::Value;
+use primacy_model::api::*;
+use primacy_model::{Cluster, Leader, MemberName, Version, json_line};
+use serde_json::json;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/recorded");
 
@@ -29,8 +30,8 @@ fn responses() -> Vec<(String, String, String)> {
 }
 
 fn readings(body: &str) -> String {
-    let document: Value = serde_json::from_str(body).unwrap();
-    let (peer, status) = (PeerReport::from_json(&document), Status::parse(&document));
+    let document = StatusDocument::parse(body).unwrap();
+    let (peer, status) = (PeerReport::of(&document), Status::of(&document));
     let name = MemberName::from("pg1");
     let leader = Leader {
         name: name.clone(),
@@ -91,5 +92,21 @@ fn each_status_is_read_as_recorded() {
     let expected = read_to_string(path).unwrap();
     for (found, expected) in found.lines().zip_eq(expected.lines()) {
         assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn the_types_write_the_bytes_of_each_release() {
+    for (program, situation, body) in responses() {
+        let read = serde_json::from_str(&body).unwrap();
+        let written = match situation.as_str() {
+            _ if !program.starts_with(char::is_numeric) => continue,
+            "check-trials" | "check-parameters" => json!(lenient::<TrialResults>(&read)),
+            "check-fetch" => json!(lenient::<FetchResult>(&read)),
+            "check-upstreams" => json!(lenient::<UpstreamResults>(&read)),
+            "check-repository" => json!(lenient::<RepositoryResult>(&read)),
+            _ => StatusDocument::from_json(&read).to_json(),
+        };
+        assert_eq!(json_line(&written), body, "{program} {situation}");
     }
 }

@@ -127,7 +127,7 @@ impl Demo {
                 && status
                     .reported
                     .as_ref()
-                    .is_some_and(|reported| reported.state == "running")
+                    .is_some_and(|reported| reported.is_running())
                 && timeline(status) == timeline(&statuses[primary])
         });
         if !healthy {
@@ -273,8 +273,8 @@ fn describe(status: &MemberStatus) -> String {
         reported,
         ..
     } = status;
-    match reported {
-        Some(reported) => format!("{name} is {}", reported.summary()),
+    match reported.as_ref().and_then(crate::status::summary) {
+        Some(summary) => format!("{name} is {summary}"),
         None => format!("{name} does not answer, agent {agent:?}, postmaster {postmaster:?}"),
     }
 }

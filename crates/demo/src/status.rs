@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use primacy_model::api::StatusDocument;
 use primacy_net::Method;
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
@@ -30,41 +30,16 @@ pub(crate) struct MemberStatus {
     /// When `primary` last changed.
     pub(crate) role_since: Instant,
     /// The response to `GET /patroni`, if there was one.
-    pub(crate) reported: Option<ReportedStatus>,
+    pub(crate) reported: Option<StatusDocument>,
 }
 
-/// The fields of `GET /patroni` that the demo uses.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ReportedStatus {
-    pub(crate) role: String,
-    pub(crate) state: String,
-    pub(crate) sync_standby: bool,
-    pub(crate) timeline: Option<u64>,
-    pub(crate) replication_state: Option<String>,
-}
-
-impl ReportedStatus {
-    fn from_json(document: &Value) -> Option<Self> {
-        let text = |key: &str| document[key].as_str().map(str::to_owned);
-        Some(ReportedStatus {
-            role: text("role")?,
-            state: text("state")?,
-            sync_standby: document["sync_standby"].as_bool().unwrap_or(false),
-            timeline: document["timeline"].as_u64(),
-            replication_state: text("replication_state"),
-        })
-    }
-
-    /// Returns the role and state as `list` names them.
-    pub(crate) fn summary(&self) -> String {
-        let role = if self.sync_standby {
-            "sync standby"
-        } else {
-            &self.role
-        };
-        let state = self.replication_state.as_ref().unwrap_or(&self.state);
-        format!("{role}, {state}")
-    }
+/// Returns the role and state as `list` names them.
+pub(crate) fn summary(status: &StatusDocument) -> Option<String> {
+    let role = match status.sync_standby {
+        true => "sync standby".into(),
+        false => status.role.as_ref()?.to_string(),
+    };
+    Some(format!("{role}, {}", status.shown_state()?))
 }
 
 /// Polls all members until the returned set is dropped.
@@ -112,8 +87,7 @@ async fn follow_one(
         }
         let reported = document
             .ok()
-            .and_then(|answer| serde_json::from_slice(&answer.body).ok())
-            .and_then(|document| ReportedStatus::from_json(&document));
+            .and_then(|answer| StatusDocument::parse(&answer.body));
         let status = MemberStatus {
             name: cluster.name(member).to_owned(),
             agent: cluster.agent_state(member),
@@ -158,9 +132,9 @@ fn changes(old: &MemberStatus, new: &MemberStatus) -> Vec<String> {
         );
     }
     if let (Some(old), Some(new)) = (&old.reported, &new.reported)
-        && old.summary() != new.summary()
+        && summary(old) != summary(new)
     {
-        texts.push(new.summary());
+        texts.extend(summary(new));
     }
     texts
 }
@@ -173,7 +147,7 @@ pub(crate) fn primary(statuses: &[MemberStatus]) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn status(name: &str, primary: bool, document: Value) -> MemberStatus {
         MemberStatus {
@@ -182,7 +156,7 @@ mod tests {
             postmaster: ProcessState::Alive,
             primary,
             role_since: Instant::now(),
-            reported: ReportedStatus::from_json(&document),
+            reported: Some(StatusDocument::from_json(&document)),
         }
     }
 
@@ -206,7 +180,7 @@ mod tests {
     #[test]
     fn documents_are_read() {
         let statuses = three();
-        let summary = |member: usize| statuses[member].reported.as_ref().unwrap().summary();
+        let summary = |member: usize| summary(statuses[member].reported.as_ref().unwrap()).unwrap();
         assert_eq!(summary(0), "sync standby, streaming");
         assert_eq!(summary(1), "primary, running");
         assert_eq!(summary(2), "replica, stopped");

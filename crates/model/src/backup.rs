@@ -9,6 +9,23 @@ use jiff::Timestamp;
 use jiff::fmt::serde::timestamp::second::required as seconds;
 use serde::{Deserialize, Serialize};
 
+use crate::Timeline;
+
+/// Times to which a restore is possible. Both ends are whole seconds, and belong to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Period {
+    pub from: Timestamp,
+    pub to: Timestamp,
+    pub timeline: Timeline,
+}
+
+impl std::fmt::Display for Period {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [from, to] = [self.from, self.to].map(|it| it.strftime("%F %T%.f+00"));
+        write!(f, "{from} to {to} (timeline {})", self.timeline)
+    }
+}
+
 /// The setting `backup.results`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]

@@ -131,7 +131,7 @@ fn member_document(cluster: &Cluster, settings: &Settings, member: &Member) -> V
     if let Some(pending) = &data.pending_restart {
         map.insert("pending_restart".into(), Value::Bool(true));
         if !pending.reasons.is_empty() {
-            map.insert("pending_restart_reason".into(), pending.to_json());
+            map.insert("pending_restart_reason".into(), json!(pending));
         }
     }
     if let Some(restart) = &data.scheduled_restart {

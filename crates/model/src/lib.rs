@@ -4,6 +4,7 @@
 //! invalid value never makes a read fail. It is treated as absent wherever Patroni does so.
 
 mod addresses;
+pub mod api;
 mod backup;
 mod cluster;
 mod commands;
@@ -36,7 +37,7 @@ mod verdict;
 mod writer;
 
 pub use addresses::shared_addresses;
-pub use backup::{BackupResults, FailedRun, RestoreTest};
+pub use backup::{BackupResults, FailedRun, Period, RestoreTest};
 pub use cluster::{Cluster, DynamicConfig, Initialize, Leader, Session, Version};
 pub use commands::{Callbacks, CustomBootstrap, NO_ARCHIVE, ReplicaMethod, ToolOptions};
 pub use document::{cluster_document, json_line};

@@ -127,13 +127,6 @@ pub struct SiteReport {
     pub problem: Option<Problem>,
 }
 
-impl SiteReport {
-    /// Reads the reports in a response to `GET /patroni`.
-    pub fn list_of(status: &Value) -> Vec<Self> {
-        Vec::deserialize(&status["linked_sites"]).unwrap_or_default()
-    }
-}
-
 impl fmt::Display for SiteReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = match self.role {

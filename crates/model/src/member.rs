@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -149,11 +150,13 @@ impl FalseAlarm {
 }
 
 /// How a server in recovery receives WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ReplicationState {
     /// From a walsender.
+    #[serde(rename = "streaming")]
     Streaming,
     /// Through `restore_command`.
+    #[serde(rename = "in archive recovery")]
     InArchiveRecovery,
 }
 
@@ -167,8 +170,15 @@ impl ReplicationState {
     }
 }
 
+impl std::fmt::Display for ReplicationState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
 /// A pending restart and its reasons.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "Value", into = "Value")]
 pub struct PendingRestart {
     /// Empty where the writer gave no reasons.
     pub reasons: PendingRestartReasons,
@@ -322,7 +332,7 @@ impl MemberData {
         data.bridges = map.shift_remove("bridge").as_ref().and_then(Value::as_u64) == Some(1);
         let reasons = map.shift_remove("pending_restart_reason");
         if map.shift_remove("pending_restart") == Some(Value::Bool(true)) {
-            data.pending_restart = Some(PendingRestart::from_json(reasons.as_ref()));
+            data.pending_restart = Some(reasons.clone().unwrap_or_default().into());
         }
         data.scheduled_restart = map
             .shift_remove("scheduled_restart")
@@ -389,7 +399,7 @@ impl MemberData {
         put("timeline", self.timeline.map(|timeline| json!(timeline)));
         if let Some(pending) = &self.pending_restart {
             put("pending_restart", Some(Value::Bool(true)));
-            put("pending_restart_reason", Some(pending.to_json()));
+            put("pending_restart_reason", Some(json!(pending)));
         }
         put(
             "scheduled_restart",
@@ -461,14 +471,14 @@ impl MemberData {
     }
 }
 
-impl PendingRestart {
-    fn from_json(reasons: Option<&Value>) -> Self {
+impl From<Value> for PendingRestart {
+    fn from(reasons: Value) -> Self {
         let text = |value: &Value, key: &str| match value.get(key) {
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
             None => String::new(),
         };
-        let reasons = reasons.and_then(Value::as_object).into_iter().flatten();
+        let reasons = reasons.as_object().into_iter().flatten();
         PendingRestart {
             reasons: reasons
                 .map(|(name, value)| {
@@ -480,11 +490,14 @@ impl PendingRestart {
                 .collect(),
         }
     }
+}
 
-    /// Parameter to `{old_value, new_value}`.
-    pub fn to_json(&self) -> Value {
+/// Parameter to `{old_value, new_value}`.
+impl From<PendingRestart> for Value {
+    fn from(pending: PendingRestart) -> Value {
         Value::Object(
-            self.reasons
+            pending
+                .reasons
                 .iter()
                 .map(|(name, (old, new))| {
                     (name.clone(), json!({"old_value": old, "new_value": new}))

@@ -1,9 +1,13 @@
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// The role of a server according to its agent. The names are an interface: member keys, REST responses, and callbacks use them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Accepts writes.
+    #[serde(alias = "master")]
     Primary,
     /// Leads a standby cluster: holds the leader key, and follows a server outside the cluster.
     StandbyLeader,
@@ -67,8 +71,8 @@ impl fmt::Display for Role {
 macro_rules! states {
     ($($(#[$doc:meta])* $variant:ident = $number:literal, $metric:literal, $text:literal;)*) => {
         /// The lifecycle state of the local server. Numbers and names match the metric `patroni_postgres_state`.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum State { $($(#[$doc])* $variant,)* }
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        pub enum State { $($(#[$doc])* #[serde(rename = $text)] $variant,)* }
 
         impl State {
             /// Every state, in the order of its number.

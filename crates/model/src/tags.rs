@@ -1,9 +1,10 @@
 use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// A member's tags: any names and values, a few of which steer the cluster. Values keep the type they
 /// were written with.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tags(IndexMap<String, Value>);
 
 /// Published only when truthy; see [`Tags::published`].

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use primacy_model::api::replies;
 use primacy_model::json_line;
 use primacy_net::Bytes;
 use serde_json::Value;
@@ -121,7 +122,7 @@ impl ErrorPage {
             ErrorPage::Conflict => "Request conflict",
             ErrorPage::LengthRequired => "Client must specify Content-Length",
             ErrorPage::TooLarge => "Entity is too large",
-            ErrorPage::UnsupportedMethod(_) => "Server does not support this operation",
+            ErrorPage::UnsupportedMethod(_) => replies::UNSUPPORTED,
             ErrorPage::BadGateway => "Invalid responses from another server/proxy",
             ErrorPage::Unavailable => "The server cannot process the request due to a high load",
         }

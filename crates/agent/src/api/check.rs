@@ -6,6 +6,7 @@ use std::time::Duration;
 use primacy_config::problems::of_own_parameters;
 use primacy_config::{DcsSection, GucMap};
 use primacy_dcs::StoreMemberState;
+use primacy_model::api::{CheckBody, FetchResult, RepositoryResult, Stanza, TrialResults};
 use primacy_model::{Problem, State, StoreView};
 use primacy_postgres::DatabaseScan;
 use serde_json::{Map, Value, json};
@@ -28,97 +29,82 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to fetch a WAL segment from a distant archive.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
+const TOO_SLOW: &str = "the tests did not end in time";
+
 impl Api {
     pub(super) async fn check(
         &self,
         body: Map<String, Value>,
         caller: std::net::IpAddr,
     ) -> Result<Answer, Answer> {
-        if let Some(upstreams) = body.get("upstreams") {
-            return self.check_upstreams(upstreams, caller).await;
-        }
-        if let Some(configuration) = self
-            .configuration
-            .as_ref()
-            .filter(|_| body.contains_key("repository"))
-        {
-            let repository = crate::settings::repository(&configuration.borrow().local);
-            let found = match repository.existing_catalog().await {
-                Ok(catalog) => match repository.require_writable(&catalog).await {
-                    Ok(()) => json!({"system": catalog.system()}),
-                    Err(error) => json!({"error": error.to_string()}),
-                },
-                Err(error) => json!({"error": error.to_string()}),
-            };
-            return Ok(Answer::json(
-                200,
-                json!({"problems": [], "repository": found}),
-            ));
-        }
-        if let Some((server, file)) = self.server.as_ref().zip(body.get("fetch")) {
-            let file = file
-                .as_str()
-                .filter(|it| primacy_postgres::is_archived_name(it));
-            let file = file.ok_or_else(|| {
-                Answer::text(
-                    400,
-                    "fetch must be the name of a WAL segment or a history file",
-                )
-            })?;
-            let (fetched, stored) = tokio::join!(
-                server.can_fetch(file, Instant::now() + FETCH_TIMEOUT),
-                server.find_archived(file, Instant::now() + STEP_TIMEOUT)
-            );
-            let fetched =
-                fetched.map_err(|_| Answer::text(503, "the tests did not end in time"))?;
-            return Ok(Answer::json(
-                200,
-                json!({"problems": [], "fetched": fetched, "stored": stored}),
-            ));
-        }
-        let is_set = |key| body.get(key) == Some(&Value::Bool(true));
-        let parameters = match body.get("parameters") {
-            None => None,
-            Some(Value::Object(parameters)) => Some(GucMap::from_object(parameters)),
-            Some(_) => return Err(Answer::text(400, "parameters must be an object")),
+        let document = match CheckBody::from_json(body).map_err(|it| Answer::text(400, it))? {
+            CheckBody::Upstreams { upstreams } => {
+                json!(self.check_upstreams(upstreams, caller).await?)
+            }
+            CheckBody::Repository { .. } => json!(self.check_repository().await),
+            CheckBody::Fetch { fetch } => json!(self.fetch(&fetch).await?),
+            CheckBody::Parameters { parameters } => {
+                let problems = self.overrides(GucMap::from_object(&parameters));
+                json!(in_time(TIMEOUT, problems).await?)
+            }
+            CheckBody::Trials(trials) => {
+                let scan = match (trials.routine, trials.all_databases) {
+                    (true, _) => DatabaseScan::None,
+                    (false, true) => DatabaseScan::All,
+                    (false, false) => DatabaseScan::Brief,
+                };
+                let limit = TIMEOUT + profile::extra_time(scan);
+                json!(in_time(limit, self.test(trials.profile, scan)).await?)
+            }
         };
-        let scan = match (is_set("routine"), is_set("all_databases")) {
-            (true, _) => DatabaseScan::None,
-            (false, true) => DatabaseScan::All,
-            (false, false) => DatabaseScan::Brief,
+        Ok(Answer::json(200, document))
+    }
+
+    async fn check_repository(&self) -> Option<RepositoryResult> {
+        let repository = crate::settings::repository(&self.configuration.as_ref()?.borrow().local);
+        let found = async {
+            let catalog = repository.existing_catalog().await?;
+            let writable = repository.require_writable(&catalog).await;
+            writable.map(|()| Stanza::System(catalog.system().into()))
         };
-        let limit = TIMEOUT + profile::extra_time(scan);
-        let tests = async {
-            if parameters.is_none() && self.server.is_some() {
-                let deadline = Instant::now() + STEP_TIMEOUT;
-                self.ask(|reply| Request::TestWrite { deadline, reply })
+        Some(RepositoryResult {
+            problems: Vec::new(),
+            repository: Some(
+                found
                     .await
-                    .ok()?;
-            }
-            self.ask(|reply| Request::Observe { reply }).await.ok()?;
-            match parameters {
-                Some(parameters) => {
-                    let mut problems = self.monitored(Some(parameters.clone()), false).await?;
-                    if let Some(own) = self.configuration.as_ref().map(|it| it.borrow()) {
-                        problems.extend(of_own_parameters(
-                            &own.local.name,
-                            &own.local_tree,
-                            &parameters,
-                        ));
-                    }
-                    Some(json!({"problems": problems}))
-                }
-                None => self.test(is_set("profile"), scan).await,
-            }
-        };
-        match tokio::time::timeout(limit, unless_overloaded(Box::pin(tests))).await {
-            Ok(Some(Some(document))) => Ok(Answer::json(200, document)),
-            Ok(None) => Err(Answer::text(
-                503,
-                "its CPU is overloaded, so it runs no tests",
-            )),
-            _ => Err(Answer::text(503, "the tests did not end in time")),
+                    .unwrap_or_else(|it| Stanza::Error(it.to_string())),
+            ),
+        })
+    }
+
+    async fn fetch(&self, file: &str) -> Result<FetchResult, Answer> {
+        if !primacy_postgres::is_archived_name(file) {
+            return Err(Answer::text(400, CheckBody::WRONG_FILE));
         }
+        let server = self.server()?;
+        let (fetched, stored) = tokio::join!(
+            server.can_fetch(file, Instant::now() + FETCH_TIMEOUT),
+            server.find_archived(file, Instant::now() + STEP_TIMEOUT)
+        );
+        Ok(FetchResult {
+            problems: Vec::new(),
+            fetched: fetched.map_err(|_| Answer::text(503, TOO_SLOW))?,
+            stored,
+        })
+    }
+
+    /// Returns what keeps these parameters from taking effect on this member.
+    async fn overrides(&self, parameters: GucMap) -> Option<TrialResults> {
+        self.ask(|reply| Request::Observe { reply }).await.ok()?;
+        let mut problems = self.monitored(Some(parameters.clone()), false).await?;
+        if let Some(own) = self.configuration.as_ref().map(|it| it.borrow()) {
+            problems.extend(of_own_parameters(
+                &own.local.name,
+                &own.local_tree,
+                &parameters,
+            ));
+        }
+        Some(only(problems))
     }
 
     /// Returns the findings of the problem monitor.
@@ -138,11 +124,18 @@ impl Api {
         problems.await.ok()
     }
 
-    async fn test(&self, with_profile: bool, scan: DatabaseScan) -> Option<Value> {
+    async fn test(&self, with_profile: bool, scan: DatabaseScan) -> Option<TrialResults> {
         let is_routine = scan == DatabaseScan::None;
+        if self.server.is_some() {
+            let deadline = Instant::now() + STEP_TIMEOUT;
+            self.ask(|reply| Request::TestWrite { deadline, reply })
+                .await
+                .ok()?;
+        }
+        self.ask(|reply| Request::Observe { reply }).await.ok()?;
         let Some((server, configuration)) = self.server.as_ref().zip(self.configuration.as_ref())
         else {
-            return Some(json!({"problems": self.monitored(None, is_routine).await?}));
+            return self.monitored(None, is_routine).await.map(only);
         };
         let (status, effective) = (self.published(), Arc::clone(&configuration.borrow()));
         let section = &effective.local.postgresql;
@@ -173,13 +166,14 @@ impl Api {
         let advice = Vec::from_iter(primacy_config::problems::open_api(&effective.local));
         // The shell takes requests in order, so it has published the monitor's figures when it replies.
         self.ask(|reply| Request::Observe { reply }).await.ok()?;
-        let mut document = json!({"problems": problems, "peers": peers, "advice": advice});
+        let mut document = only(problems);
+        (document.peers, document.advice) = (Some(peers), Some(advice));
         if let Some(end) = self.published().diagnosis.last_backup {
-            document["last_backup"] = json!(end);
-            document["restorable"] = json!(self.published().diagnosis.restorable);
+            document.last_backup = Some(end);
+            document.restorable = Some(self.published().diagnosis.restorable.clone());
         }
         if !is_routine && status.state == State::Running {
-            document["archived"] = json!(server.last_archived(Instant::now() + STEP_TIMEOUT).await);
+            document.archived = Some(server.last_archived(Instant::now() + STEP_TIMEOUT).await);
         }
         if let (DcsSection::Raft(section), Some(majority)) =
             (&effective.local.dcs, &self.published().diagnosis.majority)
@@ -188,20 +182,38 @@ impl Api {
                 .members
                 .iter()
                 .filter(|it| it.state == StoreMemberState::Silent);
-            document["store"] = json!(StoreView {
+            document.store = Some(StoreView {
                 address: section
                     .self_addr
                     .as_ref()
                     .map(|it| it.to_string().to_lowercase())
                     .unwrap_or_default(),
-                unreached: silent.map(|it| it.address.clone()).collect()
+                unreached: silent.map(|it| it.address.clone()).collect(),
             });
         }
         match profile {
-            Some(Ok(profile)) => document["profile"] = json!(profile),
-            Some(Err(error)) => document["profile_error"] = error.into(),
+            Some(Ok(profile)) => document.profile = Some(profile),
+            Some(Err(error)) => document.profile_error = Some(error),
             None => {}
         }
         Some(document)
+    }
+}
+
+fn only(problems: Vec<Problem>) -> TrialResults {
+    TrialResults {
+        problems,
+        ..TrialResults::default()
+    }
+}
+
+async fn in_time<T>(limit: Duration, tests: impl Future<Output = Option<T>>) -> Result<T, Answer> {
+    match tokio::time::timeout(limit, unless_overloaded(Box::pin(tests))).await {
+        Ok(Some(Some(results))) => Ok(results),
+        Ok(None) => Err(Answer::text(
+            503,
+            "its CPU is overloaded, so it runs no tests",
+        )),
+        _ => Err(Answer::text(503, TOO_SLOW)),
     }
 }

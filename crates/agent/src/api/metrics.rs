@@ -165,7 +165,7 @@ pub(crate) fn text(status: &Status<'_>) -> String {
         "Numeric representation of Postgres state.",
         Some(&values()),
         "gauge",
-        State::parse(status.state).map_or(-1, |state| i32::from(state.number())),
+        status.state.map_or(-1, |state| i32::from(state.number())),
     );
     page.gauge(
         "patroni_failover_priority",
@@ -341,7 +341,7 @@ impl Page {
                 end.as_second(),
             );
         }
-        let periods = |end: fn(&primacy_postgres::backup::Period) -> jiff::Timestamp| {
+        let periods = |end: fn(&primacy_model::Period) -> jiff::Timestamp| {
             let numbered = diagnosis.restorable.iter().rev().zip(1..);
             Vec::from_iter(numbered.map(|(it, number)| {
                 (

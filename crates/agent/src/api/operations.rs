@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use primacy_config::scalar::parse_bool;
 use primacy_ha::{Answer as Reply, FailsafeAnswer};
+use primacy_model::api::replies;
 use primacy_model::{Role, State};
 use primacy_net::{HeaderMap, RequestBody};
 use serde_json::{Map, Value};
@@ -55,7 +56,7 @@ impl Api {
         };
         let refusal = match self.ask(request).await? {
             Reply::Done => return Ok(Answer::text(200, "reinitialize started")),
-            Reply::Busy(action) => format!("{action} already in progress"),
+            Reply::Busy(action) => action + replies::IN_PROGRESS,
             Reply::Refused(reason) => reason,
             Reply::NotMet | Reply::TimedOut | Reply::Failed => "reinitialize failed".into(),
         };

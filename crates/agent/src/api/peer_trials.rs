@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use primacy_config::problems::no_rewind;
+use primacy_model::api::{CheckBody, StatusDocument, UpstreamResults, lenient};
 use primacy_model::{Member, MemberName, PeerContact, Problem, ProblemKind, State};
 use primacy_net::{Bytes, HeaderMap, HttpClient, Method};
 use primacy_postgres::{LoginRole, Server};
-use serde_json::Value;
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::peers::route;
@@ -70,14 +71,14 @@ impl PeerTrials<'_> {
             .as_ref()
             .and_then(|it| route(it, "check"));
         let url = url.ok_or("it publishes no api_url")?;
-        let body = Bytes::from_static(br#"{"upstreams": []}"#);
+        let upstreams = Vec::new();
+        let body = Bytes::from(json!(CheckBody::Upstreams { upstreams }).to_string());
         let request = self
             .client
             .request(Method::POST, &url, HeaderMap::new(), body, deadline());
         let response = request.await.map_err(|error| error.to_string())?;
-        let inputs = response.json()["login_inputs"]
-            .as_str()
-            .and_then(|it| it.parse().ok());
+        let results: UpstreamResults = lenient(&response.json());
+        let inputs = results.login_inputs.and_then(|it| it.parse().ok());
         Ok(match response.status.as_u16() {
             code @ (401 | 403) => (PeerContact::Refused(code), None),
             _ => (PeerContact::Accepted, inputs),
@@ -85,17 +86,15 @@ impl PeerTrials<'_> {
     }
 
     /// Returns when the member's server started, or `None` unless the member reports that it runs.
-    async fn start_time(&self, member: &Member) -> Option<Value> {
+    async fn start_time(&self, member: &Member) -> Option<String> {
         let response = self
             .client
             .get(member.data.api_url.as_ref()?, deadline())
             .await
             .ok()?;
-        let status: Value = serde_json::from_slice(&response.body).ok()?;
-        let is_member = status["patroni"]["name"]
-            .as_str()
-            .is_none_or(|it| it == member.name.as_str());
-        (is_member && status["state"] == "running").then(|| status["postmaster_start_time"].clone())
+        let status = StatusDocument::parse(&response.body)?;
+        let is_member = (status.agent.name.as_ref()).is_none_or(|it| it == member.name.as_str());
+        (is_member && status.is_running()).then(|| status.postmaster_start_time.unwrap_or_default())
     }
 
     async fn login_problem(&self, member: &Member, inputs: Option<u64>) -> Option<Problem> {

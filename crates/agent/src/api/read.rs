@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jiff::Timestamp;
 use primacy_model::{Observation, cluster_document, json_line};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -73,11 +73,9 @@ impl Api {
             }
         };
         self.respond_cached(&self.status_cache, &observed, JSON, |status| {
-            let mut document = status.to_json();
-            if let Some(writes) = self.writes(status) {
-                document["writes"] = json!(writes);
-            }
-            json_line(&document)
+            let mut document = status.document();
+            document.writes = self.writes(status);
+            json_line(&document.to_json())
         })
     }
 
@@ -91,7 +89,7 @@ impl Api {
             checked.is_doubted = was_doubted || doubt.is_doubted();
             let code = health::check(path, query, &checked);
             if document {
-                Answer::json(code, status.to_json())
+                Answer::json(code, status.document().to_json())
             } else {
                 Answer::Status(code)
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use primacy_config::scalar::{parse_int_in, python_str};
 use primacy_ha::Answer as Reply;
+use primacy_model::api::replies;
 use primacy_model::{ScheduledRestart, parse_server_version};
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -137,8 +138,8 @@ impl Api {
 pub(super) fn restart_answer(reply: Reply, refusal: Option<String>) -> Answer {
     match (reply, refusal) {
         (Reply::NotMet, _) => Answer::text(503, "restart conditions are not satisfied"),
-        (Reply::Busy(action), _) => Answer::text(503, format!("{action} already in progress")),
-        (Reply::TimedOut, _) => Answer::text(503, "postgres is still starting"),
+        (Reply::Busy(action), _) => Answer::text(503, action + replies::IN_PROGRESS),
+        (Reply::TimedOut, _) => Answer::text(503, replies::STILL_STARTING),
         // Patroni's text is the first line.
         (_, Some(reason)) => Answer::text(503, format!("restart failed\n{reason}")),
         (Reply::Done, None) => Answer::text(200, "restarted successfully"),

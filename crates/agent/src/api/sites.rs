@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use primacy_model::ConnUrl;
+use primacy_model::api::{UpstreamAddress, UpstreamResult, UpstreamResults};
 use primacy_postgres::Server;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::Api;
@@ -17,33 +17,16 @@ use crate::upstream::conninfo;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for the checkpoints, as before a stop.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
-/// More servers than a site has. Each costs a connection.
-const MAX_UPSTREAMS: usize = 64;
 
 impl Api {
     /// `POST /check` with `upstreams`: logs in to each server with the replication role.
     pub(super) async fn check_upstreams(
         &self,
-        upstreams: &Value,
+        addresses: Vec<UpstreamAddress>,
         caller: IpAddr,
-    ) -> Result<Answer, Answer> {
-        let address = |it: &Value| {
-            Some(ConnUrl {
-                host: it["host"].as_str()?.to_owned(),
-                port: it["port"].as_u64()?.try_into().ok()?,
-                database: None,
-            })
-        };
-        let list = upstreams.as_array().filter(|it| it.len() <= MAX_UPSTREAMS);
-        let Some(addresses): Option<Vec<_>> = list.and_then(|it| it.iter().map(address).collect())
-        else {
-            let text = format!(
-                "upstreams must be a list of at most {MAX_UPSTREAMS} objects with host and port"
-            );
-            return Err(Answer::text(400, text));
-        };
+    ) -> Result<UpstreamResults, Answer> {
         let server = self.server()?;
-        for ConnUrl { host, port, .. } in &addresses {
+        for UpstreamAddress { host, port } in &addresses {
             tracing::info!(
                 "{caller} requests a test of the replication login at {}:{port}",
                 host.escape_debug()
@@ -56,11 +39,11 @@ impl Api {
                 .map(|it| test(server, it, trusts_caller)),
         )
         .await;
-        let inputs = server.login_inputs().map(|it| it.to_string());
-        Ok(Answer::json(
-            200,
-            json!({"problems": [], "upstreams": results, "login_inputs": inputs}),
-        ))
+        Ok(UpstreamResults {
+            problems: Vec::new(),
+            upstreams: Some(results),
+            login_inputs: server.login_inputs().map(|it| it.to_string()),
+        })
     }
 
     /// `POST /checkpoint`.
@@ -72,22 +55,32 @@ impl Api {
         }
     }
 
-    fn server(&self) -> Result<&Server, Answer> {
+    pub(super) fn server(&self) -> Result<&Server, Answer> {
         let missing = || Answer::text(503, "the agent manages no server");
         self.server.as_ref().ok_or_else(missing)
     }
 }
 
-async fn test(server: &Server, upstream: ConnUrl, trusts_caller: bool) -> Value {
-    let address = format!("{}:{}", upstream.host, upstream.port);
-    let deadline = Instant::now() + UPSTREAM_TIMEOUT;
-    match server
-        .upstream_position(&conninfo(&upstream.into()), trusts_caller, deadline)
-        .await
-    {
-        Ok((location, accepts_writes)) => {
-            json!({"address": address, "location": location, "accepts_writes": accepts_writes})
+async fn test(server: &Server, upstream: UpstreamAddress, trusts_caller: bool) -> UpstreamResult {
+    let UpstreamAddress { host, port } = upstream;
+    let address = format!("{host}:{port}");
+    let upstream = conninfo(
+        &ConnUrl {
+            host,
+            port,
+            database: None,
         }
-        Err(error) => json!({"address": address, "error": error.to_string()}),
+        .into(),
+    );
+    let deadline = Instant::now() + UPSTREAM_TIMEOUT;
+    let found = server
+        .upstream_position(&upstream, trusts_caller, deadline)
+        .await;
+    let (location, accepts_writes) = found.as_ref().ok().copied().unzip();
+    UpstreamResult {
+        address,
+        location,
+        accepts_writes,
+        error: found.err().map(|it| it.to_string()),
     }
 }

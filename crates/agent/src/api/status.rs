@@ -2,11 +2,11 @@
 
 use jiff::Timestamp;
 use primacy_config::SynchronousMode;
+use primacy_model::api::{Agent, Positions, Sender, StatusDocument, UNKNOWN_STATE, Word};
 use primacy_model::{
     Lsn, Observation, PATRONI_VERSION, Probes, Process, Readiness, ReplicationState, Role, State,
     Tags, Timeline, WalSender, WalStatus,
 };
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::logging::QueueStatus;
@@ -19,8 +19,8 @@ use crate::published::StatusSnapshot;
 pub(crate) struct Status<'a> {
     pub(crate) published: &'a StatusSnapshot,
     pub(crate) now: Instant,
-    /// A [`State`], or `unknown`.
-    pub(crate) state: &'static str,
+    /// `None` if PostgreSQL runs, and has not answered.
+    pub(crate) state: Option<State>,
     pub(crate) role: Role,
     /// Whether PostgreSQL accepts writes, as far as is known.
     pub(crate) accepts_writes: bool,
@@ -57,10 +57,7 @@ impl<'a> Status<'a> {
             .and_then(|observation| observation.wal.as_ref())
             // A hung replica cannot be promoted, so it must not appear to be a candidate.
             .filter(|wal| wal.is_primary() || probes.is_answered());
-        let state = match published.state {
-            State::Running if wal.is_none() => "unknown",
-            state => state.as_str(),
-        };
+        let state = Some(published.state).filter(|it| *it != State::Running || wal.is_some());
         let role = match wal {
             None => published.role,
             Some(wal) if wal.is_primary() => Role::Primary,
@@ -86,7 +83,7 @@ impl<'a> Status<'a> {
 
     /// Whether the server accepts connections and answered.
     pub(crate) fn is_running(&self) -> bool {
-        self.state == State::Running.as_str()
+        self.state == Some(State::Running)
     }
 
     /// Returns whether no leader is known.
@@ -128,76 +125,71 @@ impl<'a> Status<'a> {
         self.wal?.receiver.as_ref()?.latest_end_lsn.known()
     }
 
-    pub(crate) fn to_json(&self) -> Value {
+    pub(crate) fn document(&self) -> StatusDocument {
         let (published, wal) = (self.published, self.wal);
-        let flag = |is_set: bool| is_set.then_some(true);
-        let (pending, problems) = (&published.pending_restart, &published.diagnosis.problems);
         let scheduled = published.scheduled_restart.clone().map(|mut restart| {
             restart.postmaster_start_time = None;
             restart.to_json()
         });
         let log = Some(self.log).filter(|log| log.queued > 2);
-        let mut document = json!({
-            "state": self.state,
-            "postmaster_start_time": wal.and_then(start_time),
-            "role": self.role.as_str(),
-            "server_version": wal.map(|wal| wal.server_version),
-            "xlog": wal.map(|wal| self.positions(wal)),
-            "quorum_standby": flag(self.standby == Some(Standby::Quorum)),
-            "sync_standby": flag(self.standby == Some(Standby::Synchronous)),
-            "timeline": self.timeline,
-            "replication_state": self.replication_state.map(ReplicationState::as_str),
-            "replication": wal.and_then(|wal| senders(&wal.senders)),
-            "pause": flag(published.global.pause),
-            "cluster_unlocked": flag(self.is_unlocked()),
-            "failsafe_mode_is_active": flag(self.is_failsafe_active()),
-            "dcs_last_seen": published.dcs_last_seen,
-            "tags": (!self.tags.is_empty()).then(|| self.tags.to_json()),
-            "site": published.site,
-            "database_system_identifier": self.system_identifier(),
-            "pending_restart": flag(pending.is_some()),
-            "pending_restart_reason": pending.as_ref().map(|pending| pending.to_json()),
-            "patroni": {"version": PATRONI_VERSION, "scope": published.scope, "name": published.name},
-            "scheduled_restart": scheduled,
-            "watchdog_failed": flag(published.watchdog_failed),
-            // Only in Primacy. Patroni's members and clients ignore these four fields.
-            "hang": hang(&self.probes),
-            "fence": published.fence,
-            "sealed": published.sealed.map(|version| version.0),
-            "problems": (!problems.is_empty()).then_some(problems),
-            "logger_queue_size": log.map(|log| log.queued),
-            "logger_records_lost": log.map(|log| log.lost).filter(|lost| *lost > 0),
-        });
-        if !published.linked_sites.is_empty() {
-            document["linked_sites"] = json!(published.linked_sites);
+        let hang = self.probes.unanswered();
+        StatusDocument {
+            state: Some(
+                self.state
+                    .map_or(Word::Other(UNKNOWN_STATE.into()), Word::Known),
+            ),
+            postmaster_start_time: wal.and_then(start_time),
+            role: Some(Word::Known(self.role)),
+            server_version: wal.map(|wal| wal.server_version),
+            xlog: wal.map(|wal| self.positions(wal)),
+            quorum_standby: self.standby == Some(Standby::Quorum),
+            sync_standby: self.standby == Some(Standby::Synchronous),
+            timeline: self.timeline,
+            replication_state: self.replication_state.map(Word::Known),
+            replication: wal.iter().flat_map(|it| &it.senders).map(sender).collect(),
+            pause: published.global.pause,
+            cluster_unlocked: self.is_unlocked(),
+            failsafe_mode_is_active: self.is_failsafe_active(),
+            dcs_last_seen: Some(published.dcs_last_seen),
+            tags: self.tags.clone(),
+            site: published.site.clone(),
+            database_system_identifier: self.system_identifier().map(Into::into),
+            pending_restart: published.pending_restart.is_some(),
+            pending_restart_reason: published.pending_restart.clone(),
+            agent: Agent {
+                version: Some(PATRONI_VERSION.into()),
+                scope: Some(published.scope.to_string()),
+                name: Some(published.name.to_string()),
+            },
+            scheduled_restart: scheduled,
+            watchdog_failed: published.watchdog_failed,
+            hang: hang.map(|(name, it)| (name.into(), it.as_secs())).collect(),
+            fence: published.fence.map(Into::into),
+            sealed: published.sealed.map(|version| version.0),
+            problems: published.diagnosis.problems.clone(),
+            logger_queue_size: log.map(|log| log.queued),
+            logger_records_lost: log.map(|log| log.lost).filter(|lost| *lost > 0),
+            linked_sites: published.linked_sites.clone(),
+            writes: None,
         }
-        if let Value::Object(fields) = &mut document {
-            // A server that responds has a timeline, even if it is unknown.
-            fields.retain(|name, value| !value.is_null() || (name == "timeline" && wal.is_some()));
-        }
-        document
     }
 
-    fn positions(&self, wal: &WalStatus) -> Value {
+    fn positions(&self, wal: &WalStatus) -> Positions {
+        let mut positions = Positions::default();
         if wal.is_primary() {
-            return json!({ "location": wal.flush_lsn });
+            positions.location = Some(wal.flush_lsn);
+            return positions;
         }
-        let mut positions = json!({
-            "received_location": self.received().unwrap_or_default(),
-            "replayed_location": self.replayed(),
-            "replayed_timestamp": replayed_time(wal),
-            "paused": wal.replay_paused,
-        });
+        positions.received_location = Some(self.received().unwrap_or_default());
+        positions.replayed_location = self.replayed();
+        positions.replayed_timestamp = replayed_time(wal);
+        positions.paused = wal.replay_paused;
         primacy_ha::Replay::of(wal, self.published.replay.current.rates).add_to(&mut positions);
-        // Candidates of every release count no vote of a member with this field.
-        if wal.is_replaying_local_wal || self.published.has_lost_wal {
-            positions["replaying_local_wal"] = true.into();
-        }
-        if let Some((name, timeline)) = &self.published.wal_writer
-            && self.timeline == Some(*timeline)
-        {
-            positions["written_by"] = name.as_str().into();
-        }
+        positions.replaying_local_wal = wal.is_replaying_local_wal || self.published.has_lost_wal;
+        let writer = self.published.wal_writer.clone();
+        positions.written_by = writer
+            .filter(|it| self.timeline == Some(it.1))
+            .map(|it| it.0);
         positions
     }
 
@@ -233,13 +225,6 @@ fn accepts_writes(published: &StatusSnapshot, observation: &Observation) -> bool
     }
 }
 
-/// The probes without an answer, and for how many seconds.
-fn hang(probes: &Probes) -> Option<Value> {
-    let seconds =
-        |(name, since): (&str, std::time::Duration)| (name.to_owned(), json!(since.as_secs()));
-    (!probes.is_answered()).then(|| Value::Object(probes.unanswered().map(seconds).collect()))
-}
-
 fn standby(published: &StatusSnapshot, role: Role, now: Instant) -> Option<Standby> {
     let listed = role == Role::Replica
         && published
@@ -252,18 +237,15 @@ fn standby(published: &StatusSnapshot, role: Role, now: Instant) -> Option<Stand
     }
 }
 
-fn senders(senders: &[WalSender]) -> Option<Value> {
-    let rows = senders.iter().map(|sender| {
-        json!({
-            "usename": sender.user,
-            "application_name": sender.application_name,
-            "client_addr": sender.client_addr,
-            "state": sender.state,
-            "sync_state": sender.sync_state,
-            "sync_priority": sender.sync_priority,
-        })
-    });
-    (!senders.is_empty()).then(|| rows.collect())
+fn sender(sender: &WalSender) -> Sender {
+    Sender {
+        usename: Some(sender.user.clone()),
+        application_name: sender.application_name.clone(),
+        client_addr: sender.client_addr.clone(),
+        state: Some(sender.state.clone()),
+        sync_state: Some(sender.sync_state.clone()),
+        sync_priority: Some(sender.sync_priority),
+    }
 }
 
 fn start_time(wal: &WalStatus) -> Option<String> {

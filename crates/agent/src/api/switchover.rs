@@ -7,6 +7,7 @@ use primacy_config::scalar::{python_str, truthy};
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::{Expected, Outcome};
 use primacy_ha::{PeerReport, guards_switchovers};
+use primacy_model::api::replies::{NOT_SYNCHRONOUS, STATUS_UNKNOWN};
 use primacy_model::{Cluster, FailoverRequest, Member, MemberName, Role, State};
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -154,7 +155,9 @@ impl SwitchoverRequest {
                 && synchronous
                 && !cluster.sync.has_standby(candidate)
             {
-                return refuse("candidate name does not match with sync_standby".into());
+                return refuse(format!(
+                    "candidate name does not match with {NOT_SYNCHRONOUS}"
+                ));
             }
             return match cluster.member(candidate) {
                 Some(member) => Ok(vec![member]),
@@ -365,7 +368,7 @@ impl Api {
         }
         let (title, seconds) = (request.action.title(), limit.as_secs());
         let text = format!(
-            "{title} status unknown after {seconds} seconds; operation may still be in progress"
+            "{title} {STATUS_UNKNOWN} after {seconds} seconds; operation may still be in progress"
         );
         Answer::text(503, text)
     }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use primacy_config::LocalConfig;
+use primacy_model::Period;
 use primacy_model::{Problem, ProblemKind, Role, Timeline};
-use primacy_postgres::backup::{
-    ArchiveReader, Backup, GAP_DELAY, Gap, Lineage, Period, Repository,
-};
+use primacy_postgres::backup::{ArchiveReader, Backup, GAP_DELAY, Gap, Lineage, Repository};
 use primacy_postgres::{Error, Server, Survey};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};

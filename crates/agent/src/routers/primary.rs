@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_model::api::StatusDocument;
 use primacy_net::HttpClient;
 use tokio::time::{Instant, sleep};
 
@@ -36,7 +37,7 @@ impl Routers {
             if let Some((name, url)) = leader
                 && let Ok(answer) = client.get(&url, Instant::now() + HEALTH_TIMEOUT).await
                 && answer.status.is_success()
-                && answer.json()["state"] == "running"
+                && StatusDocument::from_json(&answer.json()).is_running()
             {
                 primary = Some((name, Instant::now()));
             }

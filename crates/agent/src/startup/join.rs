@@ -7,10 +7,10 @@ use anyhow::bail;
 use primacy_config::{DcsSection, LocalConfig};
 use primacy_dcs::{ClusterStore, Host, Store, StoreError};
 use primacy_ha::{becomes_primary, rival};
+use primacy_model::api::StatusDocument;
 use primacy_model::{Cluster, ControlState, Initialize, Observation, chain};
 use primacy_net::HttpClient;
 use primacy_postgres::{ObserveOptions, Server, Starter};
-use serde_json::Value;
 use tokio::time::Instant;
 
 use super::CHECK_TIMEOUT;
@@ -163,10 +163,9 @@ async fn is_another_member(peers: &HttpClient, url: &str, config: &LocalConfig) 
     let Ok(response) = peers.get(url, within(DUPLICATE_NAME_TIMEOUT)).await else {
         return false;
     };
-    let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    let differs =
-        |key: &str, own: &str| status["patroni"][key].as_str().is_some_and(|it| it != own);
-    differs("name", &config.name) || differs("scope", &config.scope)
+    let agent = StatusDocument::from_json(&response.json()).agent;
+    agent.name.is_some_and(|it| it != *config.name)
+        || agent.scope.is_some_and(|it| it != config.scope)
 }
 
 /// Fails if data that last ran in the cluster `last` would be a second primary beside `previous`. With `uses_cache`, the configuration

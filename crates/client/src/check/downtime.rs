@@ -51,7 +51,7 @@ pub(super) fn whole_seconds(time: Duration) -> u64 {
 
 impl Facts<'_> {
     pub(super) fn report_of(&self, name: &MemberName) -> Option<PeerReport> {
-        PeerReport::from_json(&self.of(name)?.status)
+        PeerReport::of(&self.of(name)?.status)
     }
 
     fn replay_of(&self, name: &MemberName) -> Replay {
@@ -76,7 +76,7 @@ impl Facts<'_> {
             .is_some_and(|it| it.replay_limit.is_some())
             || self
                 .of(&member.name)
-                .is_some_and(|it| it.status["xlog"]["paused"] == true)
+                .is_some_and(|it| it.status.xlog.as_ref().is_some_and(|it| it.paused))
     }
 
     /// Returns the longest replay of a possible winner, or of the first of the `standbys` that could confirm its commits.

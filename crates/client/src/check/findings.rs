@@ -136,7 +136,7 @@ impl Facts<'_> {
     }
 
     fn different_versions(&self) -> Option<Problem> {
-        let version = |name| Some((name, self.of(name)?.status["server_version"].as_u64()?));
+        let version = |name| Some((name, self.of(name)?.status.server_version?));
         let versions: Vec<_> = self.members.keys().filter_map(version).collect();
         let list = versions
             .iter()

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use itertools::Itertools;
-use primacy_model::{Cluster, Evidence, MemberName, Problem, ProblemKind, ScheduledAt, slot_name};
-use serde::Deserialize;
-use serde_json::Value;
+use primacy_model::api::StatusDocument;
+use primacy_model::api::Word::Known;
+use primacy_model::{
+    Cluster, Evidence, MemberName, Problem, ProblemKind, ScheduledAt, State, slot_name,
+};
 
 use crate::global_config;
 use crate::long_operation::LongOperation;
@@ -19,7 +21,7 @@ const REPAIR_ROUTER: &str =
     "Check the router's password, the firewall, `pg_hba`, and `max_connections`.";
 
 /// The response to `GET /patroni` of each member that was asked. A member that does not respond has none.
-type Documents<'a> = BTreeMap<&'a MemberName, Option<&'a Value>>;
+type Documents<'a> = BTreeMap<&'a MemberName, Option<&'a StatusDocument>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Writes {
@@ -72,7 +74,7 @@ impl Incident {
         if let Some(incident) = documents
             .values()
             .flatten()
-            .find_map(|it| of_sites(&Problem::list_from_json(&it["problems"])))
+            .find_map(|it| of_sites(&it.problems))
         {
             return Some(incident);
         }
@@ -231,17 +233,18 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
     if let Some(incident) = blockage(leader, document) {
         return Some(incident);
     }
-    let writes = match document["state"].as_str()? {
-        "running" if is_primary(document) => match of_primary(leader, document, documents) {
+    let is_unknown = document.is_state_unknown();
+    let writes = match document.state.as_ref()? {
+        _ if document.is_running_primary() => match of_primary(leader, document, documents) {
             Ok(writes) => writes,
             Err(fault) => return Some(fault),
         },
-        "running" if global.standby_cluster.is_some() => Writes::Elsewhere,
-        "running" if document["role"].is_null() => return None,
-        "running" => return stopped(&format!("{leader} is being promoted")),
-        "unknown" if problem(document, ProblemKind::LoginRefused).is_some() => {
-            let writes = match Evidence::deserialize(&document["writes"]) {
-                Ok(Evidence::Confirmed) => Writes::On(leader.clone()),
+        Known(State::Running) if global.standby_cluster.is_some() => Writes::Elsewhere,
+        Known(State::Running) if document.role.is_none() => return None,
+        Known(State::Running) => return stopped(&format!("{leader} is being promoted")),
+        _ if is_unknown && document.problem(ProblemKind::LoginRefused).is_some() => {
+            let writes = match document.writes {
+                Some(Evidence::Confirmed) => Writes::On(leader.clone()),
                 _ => Writes::Doubtful,
             };
             let happening = format!("PostgreSQL on {leader} refuses the login of its agent");
@@ -249,13 +252,13 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 "Correct `postgresql.authentication` or `pg_hba`, then run `primacy reload`.";
             return Some(Incident::new(writes, happening, remedy));
         }
-        "unknown" if problem(document, ProblemKind::Overloaded).is_some() => {
+        _ if is_unknown && document.problem(ProblemKind::Overloaded).is_some() => {
             return doubtful(
                 &format!("the CPU of {leader} is overloaded, and PostgreSQL responds late"),
                 "Limit concurrent queries.",
             );
         }
-        "unknown" => {
+        _ if is_unknown => {
             return doubtful(
                 &format!("PostgreSQL on {leader} does not respond to its agent"),
                 wait,
@@ -266,7 +269,7 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 "PostgreSQL on the leader {leader} has the state '{state}'"
             ))?;
             // These states include the checkpoint and the routers' drain, in which clients still commit.
-            if matches!(state, "stopping" | "restarting") {
+            if matches!(state, Known(State::Stopping | State::Restarting)) {
                 incident.writes = Writes::Doubtful;
             }
             return Some(incident);
@@ -290,7 +293,7 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
 
 fn any_primary(documents: &Documents<'_>) -> Option<Result<Writes, Incident>> {
     documents.iter().find_map(|(name, it)| {
-        let document = it.filter(|it| is_primary(it))?;
+        let document = it.filter(|it| it.is_running_primary())?;
         Some(blockage(name, document).map_or_else(|| of_primary(name, document, documents), Err))
     })
 }
@@ -298,15 +301,15 @@ fn any_primary(documents: &Documents<'_>) -> Option<Result<Writes, Incident>> {
 /// Returns what is known about the writes on a running primary, or the fault that affects them.
 fn of_primary(
     name: &MemberName,
-    document: &Value,
+    document: &StatusDocument,
     documents: &Documents<'_>,
 ) -> Result<Writes, Incident> {
-    let evidence = Evidence::deserialize(&document["writes"]).unwrap_or_default();
+    let evidence = document.writes.clone().unwrap_or_default();
     // A switchover may choose any standby.
-    let standbys =
-        (documents.values().flatten()).filter(|it| it["replication_state"] == "streaming");
-    let are_healthy = standbys.map(|it| problem(it, ProblemKind::CannotWrite).is_none());
-    let is_local = problem(document, ProblemKind::CannotWrite)
+    let standbys = (documents.values().flatten()).filter(|it| it.streams());
+    let are_healthy = standbys.map(|it| it.problem(ProblemKind::CannotWrite).is_none());
+    let is_local = document
+        .problem(ProblemKind::CannotWrite)
         .is_some_and(|it| it.subjects == [Problem::DISK]);
     let repair = match is_local && are_healthy.reduce(|a, b| a && b) == Some(true) {
         true => "Correct that, or run `primacy switchover`.",
@@ -319,11 +322,13 @@ fn of_primary(
     let reports = documents
         .values()
         .flatten()
-        .filter_map(|it| problem(it, ProblemKind::RouterNoWrites))
+        .filter_map(|it| it.problem(ProblemKind::RouterNoWrites))
         .collect_vec();
     // Of the expired credentials, only a router's certificate has a subject.
-    let problems = Problem::list_from_json(&document["problems"]);
-    let expired = problems.iter().filter(|it| it.is(ProblemKind::Expired));
+    let expired = document
+        .problems
+        .iter()
+        .filter(|it| it.is(ProblemKind::Expired));
     let expired = expired.flat_map(|it| &it.subjects).collect_vec();
     let expiry = |writes, router: &String| {
         let happening = format!("the certificate of router {router} has expired");
@@ -347,14 +352,14 @@ fn of_primary(
         let happening = format!("no synchronous standby of {name} responds");
         return Err(Incident::new(Writes::Doubtful, happening, WAIT));
     }
-    if problem(document, ProblemKind::CannotWrite).is_some() {
+    if document.problem(ProblemKind::CannotWrite).is_some() {
         let happening = format!("{name} cannot write to one of its directories");
         return Err(Incident::new(Writes::Endangered, happening, repair));
     }
     if let Some(router) = expired.first() {
         return Err(expiry(Writes::Endangered, router));
     }
-    if problem(document, ProblemKind::RouterCannotUse).is_some() {
+    if document.problem(ProblemKind::RouterCannotUse).is_some() {
         let happening = format!("a router cannot log in on {name}");
         return Err(Incident::new(Writes::Endangered, happening, REPAIR_ROUTER));
     }
@@ -364,17 +369,11 @@ fn of_primary(
     })
 }
 
-fn is_primary(document: &Value) -> bool {
-    document["state"] == "running"
-        && matches!(document["role"].as_str(), Some("primary" | "master"))
-}
-
 /// Returns whether a primary's synchronous standbys are all silent. Their connections outlast a lost host.
-fn has_silent_standbys(primary: &Value, documents: &Documents<'_>) -> bool {
-    let senders = primary["replication"].as_array().into_iter().flatten();
-    let mut names = senders
-        .filter(|it| it["sync_state"] == "sync" || it["sync_state"] == "quorum")
-        .filter_map(|it| it["application_name"].as_str())
+fn has_silent_standbys(primary: &StatusDocument, documents: &Documents<'_>) -> bool {
+    let mut names = (primary.replication.iter())
+        .filter(|it| matches!(it.sync_state.as_deref(), Some("sync" | "quorum")))
+        .map(|it| it.application_name.as_str())
         .peekable();
     names.peek().is_some()
         && names.all(|standby| {
@@ -385,8 +384,8 @@ fn has_silent_standbys(primary: &Value, documents: &Documents<'_>) -> bool {
 }
 
 /// Returns the reason why a server answers no commit.
-fn blockage(name: &MemberName, document: &Value) -> Option<Incident> {
-    if problem(document, ProblemKind::Hang).is_some() {
+fn blockage(name: &MemberName, document: &StatusDocument) -> Option<Incident> {
+    if document.problem(ProblemKind::Hang).is_some() {
         let happening = format!("PostgreSQL on {name} does not respond");
         return Some(Incident::new(
             Writes::Stopped,
@@ -394,7 +393,7 @@ fn blockage(name: &MemberName, document: &Value) -> Option<Incident> {
             ProblemKind::Hang.remedy(),
         ));
     }
-    let wait = problem(document, ProblemKind::CommitsWait)?;
+    let wait = document.problem(ProblemKind::CommitsWait)?;
     let remedy = match wait.subjects == [Problem::SILENT_STANDBY] {
         true => {
             "It is connected, but confirms nothing: check its disk, and its network to the primary."
@@ -405,9 +404,4 @@ fn blockage(name: &MemberName, document: &Value) -> Option<Incident> {
     };
     let happening = "commits wait for a synchronous standby";
     Some(Incident::new(Writes::Stopped, happening, remedy))
-}
-
-fn problem(document: &Value, kind: ProblemKind) -> Option<Problem> {
-    let problems = Problem::list_from_json(&document["problems"]);
-    problems.into_iter().find(|it| it.is(kind))
 }

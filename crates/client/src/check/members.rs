@@ -2,6 +2,7 @@
 
 use itertools::Itertools;
 use primacy_ha::Forecast;
+use primacy_model::api::StatusDocument;
 use primacy_model::{Member, MemberName, PeerContact, Problem, ProblemKind, State};
 
 use super::causes::{self, HOST};
@@ -25,9 +26,9 @@ impl Facts<'_> {
     }
 
     fn other_agent(&self, name: &str, facts: &MemberFacts) -> Option<String> {
-        let agent = &facts.status["patroni"];
-        let scope = agent["scope"].as_str().filter(|it| *it != self.scope);
-        let other = agent["name"].as_str().filter(|it| *it != name);
+        let agent = &facts.status.agent;
+        let scope = agent.scope.as_deref().filter(|it| *it != self.scope);
+        let other = agent.name.as_deref().filter(|it| *it != name);
         scope
             .map(|it| format!("a member of cluster {it}"))
             .or(other.map(str::to_owned))
@@ -35,10 +36,8 @@ impl Facts<'_> {
 
     /// Returns the state that the agent reports now, or else that in its key.
     pub(super) fn state(&self, member: &Member) -> Option<State> {
-        let reported = self
-            .of(&member.name)
-            .and_then(|it| it.status["state"].as_str());
-        reported.and_then(State::parse).or(member.data.state)
+        let reported = self.of(&member.name).and_then(|it| it.status.known_state());
+        reported.or(member.data.state)
     }
 
     pub(super) fn is_running(&self, member: &Member) -> bool {
@@ -214,19 +213,14 @@ impl Facts<'_> {
     }
 
     /// Returns whether the member is a running replica that does not stream.
-    pub(super) fn lacks_stream(&self, name: &MemberName, status: &Status) -> bool {
+    pub(super) fn lacks_stream(&self, name: &MemberName, status: &StatusDocument) -> bool {
         // Early releases of Patroni 3 show that only on the upstream.
         let upstreams = self.members.values().flatten();
-        let mut senders = upstreams
-            .filter_map(|it| it.status["replication"].as_array())
-            .flatten();
-        let is_served = senders.any(|it| {
-            let receiver = it["application_name"].as_str().unwrap_or_default();
-            it["state"] == "streaming" && name.matches_application_name(receiver)
-        });
-        status.role.as_deref() == Some("replica")
-            && status.state.as_deref() == Some("running")
-            && !status.streams
+        let mut senders = upstreams.flat_map(|it| it.status.senders_to(name));
+        let is_served = senders.any(|it| it.state.as_deref() == Some("streaming"));
+        status.has_role(primacy_model::Role::Replica)
+            && status.is_running()
+            && !status.streams()
             && !is_served
     }
 
@@ -234,7 +228,7 @@ impl Facts<'_> {
     fn patroni_problems(&self, member: &Member, facts: &MemberFacts) -> Vec<Problem> {
         let name = &member.name;
         let mut problems = Vec::new();
-        let status = Status::parse(&facts.status);
+        let status = Status::of(&facts.status);
         if facts.has_other_history {
             let text = format!(
                 "{name} has diverged from the primary, and Patroni has not noticed. A failover to it loses all commits since then. \
@@ -242,7 +236,7 @@ impl Facts<'_> {
                 self.scope
             );
             problems.push(Problem::new(ProblemKind::OtherHistory, name, text));
-        } else if self.lacks_stream(name, &status) && !member.data.tags.nostream() {
+        } else if self.lacks_stream(name, &facts.status) && !member.data.tags.nostream() {
             problems.push(Problem::new(
                 ProblemKind::NotStreaming,
                 name,

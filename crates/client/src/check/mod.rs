@@ -30,11 +30,11 @@ use primacy_config::scalar::parse_bool;
 use primacy_config::{GlobalConfig, SynchronousMode};
 use primacy_dcs::Majority;
 use primacy_ha::{Forecast, PeerReport, Peers, SilenceTimeout};
-use primacy_model::link::SiteReport;
+use primacy_model::api::StatusDocument;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
-    ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Problem, ProblemKind, Profile,
-    Severity,
+    ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Period, Problem, ProblemKind,
+    Profile, Severity, State,
 };
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ use downtime::whole_seconds;
 use findings::is_superseded;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
-pub use report::{Backups, Failover, Period, ProxyFindings, Report};
+pub use report::{Backups, Failover, ProxyFindings, Report};
 use routers::router_advice;
 pub use routers::{distinct_routers, router_line, router_sessions};
 pub use voters::{indispensable_hosts, quorum_warning};
@@ -65,7 +65,7 @@ pub struct Facts<'a> {
 #[derive(Default)]
 pub(crate) struct MemberFacts {
     /// The response to `GET /patroni`.
-    pub status: Value,
+    pub status: StatusDocument,
     /// Seconds by which its clock is ahead of this host's.
     pub clock_offset: Option<i64>,
     /// The result of its own tests. `None` if its agent has none.
@@ -144,7 +144,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         incident: facts.incident(),
         operation: LongOperation::of(cluster, facts.now),
         linked_sites: (cluster.leader_name().and_then(|it| facts.of(it)))
-            .map_or_else(Vec::new, |it| SiteReport::list_of(&it.status)),
+            .map_or_else(Vec::new, |it| it.status.linked_sites.clone()),
         is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
         needs_election: !is_switchover && facts.leader_hosts_store_leader(),
         backups: facts.backups(),
@@ -319,8 +319,7 @@ impl Facts<'_> {
         let report = |name: &MemberName| {
             (
                 name.clone(),
-                self.of(name)
-                    .and_then(|it| PeerReport::from_json(&it.status)),
+                self.of(name).and_then(|it| PeerReport::of(&it.status)),
             )
         };
         self.members.keys().map(report).collect()
@@ -336,7 +335,7 @@ impl Facts<'_> {
     /// Returns whether a failsafe promise holds, or the leader is about to ask for one. It outlasts an outage of the store by `ttl`.
     fn may_have_promised(&self, leader: &MemberName, problems: &[Problem]) -> bool {
         let mut reports =
-            (self.members.values().flatten()).filter_map(|it| PeerReport::from_json(&it.status));
+            (self.members.values().flatten()).filter_map(|it| PeerReport::of(&it.status));
         reports.any(|it| it.failsafe_active)
             || (problems.iter())
                 .any(|it| it.is(ProblemKind::StoreUnreachable) && **leader == *it.member)
@@ -411,8 +410,8 @@ impl Facts<'_> {
                 "the cluster has no leader; `primacy why` prints the reason".into(),
             );
         };
-        let state = self.of(leader).and_then(|it| it.status["state"].as_str());
-        if let Some(state @ ("stopping" | "restarting")) = state {
+        let state = self.of(leader).and_then(|it| it.status.known_state());
+        if let Some(state @ (State::Stopping | State::Restarting)) = state {
             return Failover::Fails(format!(
                 "the leader {leader} is {state}, and still holds the leader lock"
             ));
@@ -486,7 +485,7 @@ impl Facts<'_> {
     }
 
     fn start_time(&self, name: &MemberName) -> Option<Timestamp> {
-        timestamp(self.of(name)?.status["postmaster_start_time"].as_str()?)
+        self.of(name)?.status.started_at()
     }
 
     /// Without a history, the first leader has led at least since its server started.

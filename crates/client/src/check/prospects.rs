@@ -84,7 +84,7 @@ impl Facts<'_> {
             .members
             .values()
             .flatten()
-            .map(|it| it.status["server_version"].as_u64());
+            .map(|it| it.status.server_version);
         let section = self
             .cluster
             .config

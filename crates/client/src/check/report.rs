@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
+use primacy_model::Period;
 use primacy_model::link::SiteReport;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{BackupResults, Cluster, MemberName, Problem, ProblemKind, Severity, Verdict};
@@ -53,14 +54,6 @@ pub struct Report {
     /// Warnings that change no exit status.
     pub advice: Vec<Problem>,
     pub backups: Backups,
-}
-
-/// Times to which a restore is possible, as the primary's agent reports them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Period {
-    from: Timestamp,
-    to: Timestamp,
-    timeline: primacy_model::Timeline,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,6 @@ use primacy_ha::{Forecast, guards_switchovers, stands_still};
 use primacy_model::{MemberName, State};
 
 use super::Facts;
-use crate::status::Status;
 
 impl Facts<'_> {
     /// Returns the members to which the leader could switch over, its own choice first.
@@ -27,12 +26,12 @@ impl Facts<'_> {
 
     /// Returns why the candidate would not get the primary's last WAL, if so.
     pub(super) fn missing_stream(&self, candidate: &MemberName) -> Option<String> {
-        let status = Status::parse(&self.of(candidate)?.status);
+        let status = &self.of(candidate)?.status;
         let leader = self.report_of(self.cluster.leader_name()?)?;
         let report = self.report_of(candidate)?;
         let is_behind = !leader.in_recovery && report.position < leader.position;
         let is_cut_off =
-            self.lacks_stream(candidate, &status) || stands_still(self.cluster, candidate, &report);
+            self.lacks_stream(candidate, status) || stands_still(self.cluster, candidate, &report);
         (is_behind && is_cut_off).then(|| {
             format!("{candidate} does not stream, and lacks WAL of the primary. Repair its replication, or choose another member")
         })

@@ -37,7 +37,7 @@ fn facts(cluster: &Cluster, positions: [u64; 3]) -> Facts<'_> {
             "received_location"
         };
         let facts = MemberFacts {
-            status: json!({"xlog": {key: position}}),
+            status: StatusDocument::from_json(&json!({"xlog": {key: position}})),
             problems: Some(Vec::new()),
             ..MemberFacts::default()
         };
@@ -86,6 +86,13 @@ fn findings(facts: &Facts<'_>) -> String {
 
 fn member<'a>(facts: &'a mut Facts<'_>, name: &str) -> &'a mut MemberFacts {
     facts.members.get_mut(name).unwrap().as_mut().unwrap()
+}
+
+/// Replaces one field of a member's status.
+fn set_status(member: &mut MemberFacts, key: &str, value: Value) {
+    let mut document = member.status.to_json();
+    document[key] = value;
+    member.status = StatusDocument::from_json(&document);
 }
 
 fn synchronous() -> Cluster {
@@ -146,9 +153,13 @@ fn replay_is_part_of_the_downtime_unless_a_switchover_awaits_it() {
         let mut cluster = synchronous();
         cluster.members[0].data.awaits_candidates = leader_waits;
         let mut facts = facts(&cluster, [100_000_000; 3]);
-        member(&mut facts, "pg2").status["xlog"] = json!({
-            "received_location": 100_000_000, "replayed_location": 0, "replay_rate": 2_000_000, "receive_rate": receive_rate,
-        });
+        set_status(
+            member(&mut facts, "pg2"),
+            "xlog",
+            json!({
+                "received_location": 100_000_000, "replayed_location": 0, "replay_rate": 2_000_000, "receive_rate": receive_rate,
+            }),
+        );
         let json = judge(&facts, None).json();
         assert_eq!(json["failover"]["seconds"], 51);
         assert_eq!(json["failover"]["switchover_seconds"], switchover);
@@ -283,7 +294,11 @@ fn no_switchover_is_promised_to_a_standby_that_stands_still() {
         cluster.status.optime = Lsn(800);
         cluster.members[1].data.xlog_location = Some(Lsn(700));
         let mut facts = facts(&cluster, [900, position, 900]);
-        member(&mut facts, "pg2").status["replication_state"] = json!("streaming");
+        set_status(
+            member(&mut facts, "pg2"),
+            "replication_state",
+            json!("streaming"),
+        );
         assert_eq!(judge(&facts, Some(&"pg2".into())).works(), Some(works));
     }
 }
@@ -293,7 +308,7 @@ fn a_leader_that_is_stopping_is_reported() {
     let cluster = cluster();
     let mut facts = facts(&cluster, [900, 900, 900]);
     let leader = facts.members.values_mut().next().unwrap();
-    leader.as_mut().unwrap().status["state"] = json!("stopping");
+    set_status(leader.as_mut().unwrap(), "state", json!("stopping"));
     let report = judge(&facts, None);
     assert_eq!(report.status(), 1);
     assert!(
@@ -391,7 +406,7 @@ fn facts_from_before_a_change_of_leader_support_no_verdict() {
     let cluster = synchronous();
     for state in ["running", "stopped"] {
         let mut facts = facts(&cluster, [9, 9, 9]);
-        member(&mut facts, "pg1").status["state"] = state.into();
+        set_status(member(&mut facts, "pg1"), "state", state.into());
         assert_eq!(judge(&facts, None).incident.is_some(), state == "stopped");
         facts.store.is_outdated = true;
         let report = judge(&facts, None).settled();
@@ -423,7 +438,7 @@ fn a_slow_failover_comes_with_its_remedies() {
         (member.data.seals, member.data.version) = (false, Some(version.into()));
     }
     let mut on_19 = facts(&mixed, [9, 9, 9]);
-    member(&mut on_19, "pg1").status["server_version"] = 190_000.into();
+    set_status(member(&mut on_19, "pg1"), "server_version", 190_000.into());
     assert!(
         judge(&on_19, None)
             .notes()
@@ -448,11 +463,14 @@ fn the_upstream_shows_that_an_old_patroni_streams() {
     for name in ["pg2", "pg3"] {
         let old = member(&mut facts, name);
         old.problems = None;
-        old.status["role"] = "replica".into();
-        old.status["state"] = "running".into();
+        set_status(old, "role", "replica".into());
+        set_status(old, "state", "running".into());
     }
-    member(&mut facts, "pg1").status["replication"] =
-        json!([{"application_name": "pg2", "state": "streaming"}]);
+    set_status(
+        member(&mut facts, "pg1"),
+        "replication",
+        json!([{"application_name": "pg2", "state": "streaming"}]),
+    );
     let text = findings(&facts);
     assert!(
         text.contains("pg3 receives no WAL")
@@ -532,7 +550,7 @@ fn an_address_must_lead_to_its_member() {
             member.data.state = Some(State::Running);
         }
         let mut facts = facts(&cluster, [9, 9, 9]);
-        member(&mut facts, "pg3").status["patroni"] = json!({"name": agent});
+        set_status(member(&mut facts, "pg3"), "patroni", json!({"name": agent}));
         let text = findings(&facts);
         assert!(
             text.contains(expected) && text.matches("critical  ").count() == 1,
@@ -547,8 +565,8 @@ fn a_new_leader_is_replaced_only_after_its_lease() {
     for (is_settled, seconds) in [(false, 30), (true, 2)] {
         cluster.members[0].data.is_settled = is_settled;
         let mut facts = facts(&cluster, [9, 9, 9]);
-        member(&mut facts, "pg1").status["postmaster_start_time"] =
-            json!(facts.now - SignedDuration::from_secs(19));
+        let started = facts.now - SignedDuration::from_secs(19);
+        member(&mut facts, "pg1").status.postmaster_start_time = Some(started.to_string());
         assert_eq!(judge(&facts, None).failover, works("pg2", seconds, true));
     }
 }
@@ -557,7 +575,11 @@ fn a_new_leader_is_replaced_only_after_its_lease() {
 fn a_failsafe_promise_delays_the_failover() {
     let cluster = synchronous();
     let mut promised = facts(&cluster, [9, 9, 9]);
-    member(&mut promised, "pg2").status["failsafe_mode_is_active"] = json!(true);
+    set_status(
+        member(&mut promised, "pg2"),
+        "failsafe_mode_is_active",
+        json!(true),
+    );
     let mut cut_off = facts(&cluster, [9, 9, 9]);
     let problem = Problem::new(ProblemKind::StoreUnreachable, "pg1", "timeout");
     member(&mut cut_off, "pg1").problems = Some(vec![problem]);
@@ -691,11 +713,12 @@ fn the_first_line_says_whether_writes_work() {
             "Writes work on pg1, but the store does not respond",
         ),
     ] {
+        let documents = documents.map(|it| it.map(StatusDocument::from_json));
         let documents = cluster
             .members
             .iter()
             .map(|it| &it.name)
-            .zip(documents)
+            .zip(documents.iter().map(Option::as_ref))
             .collect();
         let line = Incident::of(view, &documents).map_or("calm".into(), |it| it.headline());
         assert!(line.starts_with(expected), "{line}");
@@ -719,7 +742,8 @@ fn a_switchover_is_advised_only_for_a_disk_that_the_standbys_do_not_share() {
             json!({"state": "running", "role": "primary", "problems": leaders}),
             json!({"replication_state": "streaming", "problems": standbys}),
             json!({"replication_state": "streaming"}),
-        ];
+        ]
+        .map(|it| StatusDocument::from_json(&it));
         let names = cluster.members.iter().map(|it| &it.name);
         let documents = names.zip(documents.iter().map(Some)).collect();
         let line = Incident::of(Some(&cluster), &documents)

@@ -10,10 +10,11 @@ use jiff::Timestamp;
 use primacy_config::{LocalConfig, TimingLimits};
 use primacy_dcs::{Majority, Roster, Store};
 use primacy_ha::{Moment, PeerReport, Replay, ReplayMeter};
+use primacy_model::api::{CheckBody, FetchResult, StatusDocument, TrialResults, Trials, lenient};
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Profile, Verdict};
+use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, Verdict};
 use primacy_net::{HttpClient, Method};
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -194,18 +195,16 @@ async fn measure_replay(
 ) {
     let requests = members.iter_mut().map(|(name, response)| async move {
         let (member, status) = (cluster.member(name)?, &mut response.as_mut().ok()?.status);
-        let known = Replay::from_json(&status["xlog"]);
+        let known = Replay::reported(status.xlog.as_ref()?);
         if !known.is_busy() || known.rates.is_some() {
             return None;
         }
         let (began, mut meter) = (Instant::now(), ReplayMeter::default());
         loop {
             let (mut current, _) = request_status(remote, member).await.ok()?;
-            let report = PeerReport::from_json(&current)?;
+            let report = PeerReport::of(&current)?;
             meter.observe(report.replay, report.position, Moment(began.elapsed()));
-            meter
-                .current
-                .add_to(current.get_mut("xlog").filter(|it| it.is_object())?);
+            meter.current.add_to(current.xlog.as_mut()?);
             *status = current;
             if !meter.current.is_busy()
                 || meter.current.rates.is_some()
@@ -226,7 +225,7 @@ async fn find_other_histories(
     members: &mut BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
 ) -> Option<()> {
     let leader = cluster.leader_member()?;
-    let primary = PeerReport::from_json(&members.get(&leader.name)?.as_ref().ok()?.status)?;
+    let primary = PeerReport::of(&members.get(&leader.name)?.as_ref().ok()?.status)?;
     // The member keys are older than the primary's status, so a healthy standby is hardly ever a suspect.
     let is_ahead = |name: &MemberName| {
         let published = cluster.member(name).and_then(|it| it.data.xlog_location);
@@ -239,11 +238,12 @@ async fn find_other_histories(
     if !suspects.is_empty() {
         sleep(NEW_OBSERVATION_DELAY).await;
         let (later, _) = request_status_once(remote, leader).await.ok()?;
-        let flushed = later["xlog"]["location"].as_u64()?;
+        let flushed = later.primary_position()?;
         for facts in suspects {
             // The received position proves nothing: it may end within a record that a promotion has dropped.
-            facts.has_other_history = facts.status["timeline"] == later["timeline"]
-                && facts.status["xlog"]["replayed_location"].as_u64() > Some(flushed);
+            let replayed = (facts.status.xlog.as_ref()).and_then(|it| it.replayed_location);
+            facts.has_other_history =
+                facts.status.timeline == later.timeline && replayed > Some(flushed);
         }
     }
     Some(())
@@ -271,20 +271,19 @@ async fn fetch_archived(
     cluster: &Cluster,
     members: &mut BTreeMap<MemberName, Result<MemberFacts, RequestError>>,
 ) {
-    let Some(file) = cluster
+    let Some(fetch) = cluster
         .leader_name()
         .and_then(|it| members.get(it)?.as_ref().ok()?.archived.clone())
     else {
         return;
     };
-    let (body, mut requests) = (&json!({"fetch": file}), Vec::new());
+    let (body, mut requests) = (&CheckBody::Fetch { fetch }, Vec::new());
     for (name, facts) in members {
         if let (Some(member), Ok(facts)) = (cluster.member(name), facts) {
             requests.push(async move {
                 let response = request_tests(remote, member, body, REQUEST_TIMEOUT).await;
-                let response = response.ok().flatten().unwrap_or_default();
-                facts.has_fetched = response["fetched"].as_bool();
-                facts.stored = Deserialize::deserialize(&response["stored"]).ok();
+                let response: FetchResult = response.ok().flatten().unwrap_or_default();
+                (facts.has_fetched, facts.stored) = (response.fetched, response.stored);
             });
         }
     }
@@ -335,13 +334,13 @@ fn with_dates(error: String) -> String {
 async fn request_status(
     remote: &Remote,
     member: &Member,
-) -> Result<(Value, Option<i64>), RequestError> {
+) -> Result<(StatusDocument, Option<i64>), RequestError> {
     let began = Instant::now();
     loop {
         let asked = Instant::now();
         let (status, clock_offset) = request_status_once(remote, member).await?;
         // An overloaded server misses single queries of its agent. After a refusal, the agent responds at once.
-        let is_late = status["state"] == "unknown" && asked.elapsed() >= LATE_RESPONSE;
+        let is_late = status.is_state_unknown() && asked.elapsed() >= LATE_RESPONSE;
         if !is_late || began.elapsed() > RESPONSE_TIMEOUT + LATE_RESPONSE {
             return Ok((status, clock_offset));
         }
@@ -351,7 +350,7 @@ async fn request_status(
 async fn request_status_once(
     remote: &Remote,
     member: &Member,
-) -> Result<(Value, Option<i64>), RequestError> {
+) -> Result<(StatusDocument, Option<i64>), RequestError> {
     let response = remote
         .members
         .send(member, Method::GET, "", None, RESPONSE_TIMEOUT)
@@ -363,7 +362,7 @@ async fn request_status_once(
     let clock_offset = response
         .date
         .map(|it| it.as_second() - Timestamp::now().as_second());
-    let status: Value = serde_json::from_str(&response.body).map_err(|_| RequestError {
+    let status = StatusDocument::parse(&response.body).ok_or_else(|| RequestError {
         kind: ErrorKind::NoResponse,
         text: format!("status code {} without JSON", response.status),
     })?;
@@ -372,10 +371,14 @@ async fn request_status_once(
 
 async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFacts, RequestError> {
     let (status, clock_offset) = request_status(remote, member).await?;
-    let tests = request_tests(
+    let tests = request_tests::<TrialResults>(
         remote,
         member,
-        &json!({"profile": true, "routine": depth == Depth::Routine, "all_databases": depth == Depth::AllDatabases}),
+        &CheckBody::Trials(Trials {
+            profile: true,
+            routine: depth == Depth::Routine,
+            all_databases: depth == Depth::AllDatabases,
+        }),
         match depth {
             Depth::AllDatabases => REQUEST_TIMEOUT + ALL_DATABASES_TIMEOUT,
             Depth::Routine | Depth::Thorough => REQUEST_TIMEOUT,
@@ -383,55 +386,49 @@ async fn ask(remote: &Remote, member: &Member, depth: Depth) -> Result<MemberFac
     )
     .await;
     let problems = match &tests {
-        Ok(tests) => tests
-            .as_ref()
-            .map(|it| Problem::list_from_json(&it["problems"])),
+        Ok(tests) => tests.as_ref().map(|it| it.problems.clone()),
         Err(error) => {
             let text = format!("{} did not run its tests: {error}", member.name);
             let failure = Problem::new(ProblemKind::Unreachable, &member.name, text);
-            Some([vec![failure], Problem::list_from_json(&status["problems"])].concat())
+            Some([vec![failure], status.problems.clone()].concat())
         }
     };
     let trial_error = tests.as_ref().err().cloned();
     let tests = tests.ok().flatten().unwrap_or_default();
-    let profile = match tests["profile_error"].as_str() {
-        Some(error) => Some(Err(error.to_owned())),
-        None => Profile::deserialize(&tests["profile"]).ok().map(Ok),
-    };
     let routing = remote.get(member, "routing", RESPONSE_TIMEOUT).await.ok();
     let routing = routing.and_then(|it| serde_json::from_str(&it.body).ok());
     Ok(MemberFacts {
-        archived: tests["archived"].as_str().map(str::to_owned),
+        archived: tests.archived.flatten(),
         has_fetched: None,
         stored: None,
         has_other_history: false,
-        store: Deserialize::deserialize(&tests["store"]).ok(),
-        advice: Problem::list_from_json(&tests["advice"]),
-        last_backup: Deserialize::deserialize(&tests["last_backup"]).ok(),
-        restorable: Deserialize::deserialize(&tests["restorable"]).unwrap_or_default(),
+        store: tests.store,
+        advice: tests.advice.unwrap_or_default(),
+        last_backup: tests.last_backup,
+        restorable: tests.restorable.unwrap_or_default(),
         status,
         clock_offset,
         problems,
         trial_error,
-        profile,
-        peers: Deserialize::deserialize(&tests["peers"]).unwrap_or_default(),
+        profile: tests.profile_error.map(Err).or(tests.profile.map(Ok)),
+        peers: tests.peers.unwrap_or_default(),
         routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),
     })
 }
 
 /// Sends `POST /check`. Returns `None` if the agent does not know that request.
-pub async fn request_tests(
+pub async fn request_tests<T: DeserializeOwned + Default>(
     remote: &Remote,
     member: &Member,
-    body: &Value,
+    body: &CheckBody,
     limit: Duration,
-) -> Result<Option<Value>, String> {
+) -> Result<Option<T>, String> {
     let Answer { status, body, .. } = remote
         .members
-        .call(member, Method::POST, "check", Some(body), limit)
+        .call(member, Method::POST, "check", Some(&json!(body)), limit)
         .await?;
     match (status, serde_json::from_str::<Value>(&body)) {
-        (200, Ok(document)) => Ok(Some(document)),
+        (200, Ok(document)) => Ok(Some(lenient(&document))),
         (501, _) => Ok(None),
         (401 | 403, _) => Err(format!(
             "status code {status}. Check ctl.authentication and restapi.allowlist"

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::api::StatusDocument;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{Cluster, Member, Problem};
-use serde_json::Value;
 
 use super::monitor::Monitor;
 use super::rows;
@@ -32,8 +32,8 @@ pub struct Overview {
 /// A member. The texts are the cells of the table of `top`.
 pub struct MemberOverview {
     pub member: Member,
-    /// The response to `GET /patroni`, or null.
-    pub document: Value,
+    /// The response to `GET /patroni`.
+    pub document: Option<StatusDocument>,
     /// The member holds the leader key. Without the store: it reports that it is a primary.
     pub leads: bool,
     pub is_silent: bool,
@@ -65,7 +65,7 @@ impl Observer {
             cluster: snapshot.cluster.clone(),
             store_silent_since: snapshot.store_silence.as_ref().map(|it| it.since),
             is_complete: (snapshot.cluster.is_some() || snapshot.store_silence.is_some())
-                && statuses().all(|it| it.silence.is_some() || !it.document.is_null()),
+                && statuses().all(|it| it.silence.is_some() || it.document.is_some()),
             members: statuses().map(|it| member(&snapshot, it)).collect(),
             findings: rows::problems(&snapshot),
             incident: snapshot.incident(),

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::api::StatusDocument;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{JournalRecord, Member};
 use primacy_net::Method;
@@ -43,7 +44,7 @@ impl MemberPoller {
             ),
         };
         Ok(MemberResponse {
-            document,
+            document: Some(StatusDocument::from_json(&document)),
             lease_until,
             journal,
             routers: RouterStatus::list_from_json(&routing.unwrap_or_default()),

@@ -86,10 +86,8 @@ pub fn member(snapshot: &Snapshot, status: &MemberStatus, note: Option<&String>)
     [
         Some(status.member.name.to_string()),
         role(snapshot, status),
-        Some(status.state().to_owned()),
-        Status::parse(&status.document)
-            .timeline
-            .map(|it| it.to_string()),
+        Some(status.state()),
+        (status.document.as_ref()).and_then(|it| Some(it.timeline?.to_string())),
         wal_end(status).map(|it| it.to_string()),
         lag(wal_end(status)),
         lag(replayed(status)),
@@ -102,7 +100,7 @@ pub fn member(snapshot: &Snapshot, status: &MemberStatus, note: Option<&String>)
 fn role(snapshot: &Snapshot, status: &MemberStatus) -> Option<String> {
     let name = &status.member.name;
     let Some(cluster) = snapshot.current_cluster() else {
-        return Status::parse(&status.document).role;
+        return status.role();
     };
     let global = global_config(cluster);
     let role = match global.synchronous_mode {
@@ -134,12 +132,12 @@ fn notes(status: &MemberStatus, extra: Option<&String>) -> String {
 
 /// Returns the end of the WAL that a standby has replayed.
 pub(crate) fn replayed(status: &MemberStatus) -> Option<Lsn> {
-    let status = Status::parse(&status.document);
+    let status = Status::of(status.document.as_ref()?);
     status.replayed.known().filter(|_| !status.is_primary)
 }
 
 pub(crate) fn wal_end(status: &MemberStatus) -> Option<Lsn> {
-    Status::parse(&status.document).position.known()
+    Status::of(status.document.as_ref()?).position.known()
 }
 
 fn size(bytes: u64) -> String {
@@ -188,7 +186,9 @@ pub fn problems(snapshot: &Snapshot) -> Vec<Problem> {
 /// Prefers the members' responses to their keys: they are newer, and available without the store.
 fn reported_problems(snapshot: &Snapshot) -> Vec<Problem> {
     let members = snapshot.members.values();
-    let responses = members.flat_map(|status| Status::parse(&status.document).problems);
+    let responses = members
+        .flat_map(|it| &it.document)
+        .flat_map(|it| it.problems.clone());
     let keys = snapshot.current_cluster().map(|cluster| cluster.problems());
     Problem::distinct(responses.chain(keys.unwrap_or_default()).collect())
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use primacy_model::api::StatusDocument;
 use primacy_model::routing::RouterStatus;
-use primacy_model::{Cluster, JournalKind, JournalRecord, Member, MemberName};
-use serde_json::Value;
+use primacy_model::{Cluster, JournalKind, JournalRecord, Member, MemberName, Role};
 use tokio::time::Instant;
 
 use crate::check::Incident;
@@ -37,8 +37,8 @@ pub struct MemberStatus {
     /// The last known member key.
     pub member: Member,
     pub(crate) absent_since: Option<Instant>,
-    /// The response to `GET /patroni`, or null.
-    pub document: Value,
+    /// The response to `GET /patroni`.
+    pub document: Option<StatusDocument>,
     pub(crate) lease_until: Option<Instant>,
     pub routers: Vec<RouterStatus>,
     pub silence: Option<Silence>,
@@ -47,7 +47,7 @@ pub struct MemberStatus {
 /// The result of polling one member.
 #[derive(Default)]
 pub struct MemberResponse {
-    pub document: Value,
+    pub document: Option<StatusDocument>,
     pub lease_until: Option<Instant>,
     /// New entries. `None` if the member has no journal.
     pub journal: Option<Vec<JournalRecord>>,
@@ -66,9 +66,8 @@ impl Snapshot {
         let asked = self
             .members
             .iter()
-            .filter(|(_, it)| it.silence.is_some() || !it.document.is_null());
-        let documents =
-            asked.map(|(name, it)| (name, it.silence.is_none().then_some(&it.document)));
+            .filter(|(_, it)| it.silence.is_some() || it.document.is_some());
+        let documents = asked.map(|(name, it)| (name, it.document.as_ref()));
         Incident::of(self.current_cluster(), &documents.collect())
             .filter(|_| self.cluster.is_some() || self.store_silence.is_some())
     }
@@ -112,7 +111,7 @@ impl Snapshot {
             .or_insert_with(|| MemberStatus {
                 member: member.clone(),
                 absent_since: None,
-                document: Value::Null,
+                document: None,
                 lease_until: None,
                 routers: Vec::new(),
                 silence: None,
@@ -165,22 +164,26 @@ impl Snapshot {
 }
 
 impl MemberStatus {
-    pub fn state(&self) -> &str {
-        let text = |key: &str| self.document[key].as_str();
+    pub fn state(&self) -> String {
+        let shown = self.document.as_ref().and_then(StatusDocument::shown_state);
         match self.silence {
-            Some(_) => "no response",
-            None => text("replication_state").or(text("state")).unwrap_or("-"),
+            Some(_) => "no response".into(),
+            None => shown.unwrap_or_else(|| "-".into()),
         }
     }
 
     pub fn is_primary(&self) -> bool {
-        matches!(self.document["role"].as_str(), Some("primary" | "master"))
+        (self.document.as_ref()).is_some_and(|it| it.has_role(Role::Primary))
+    }
+
+    pub(super) fn role(&self) -> Option<String> {
+        Some(self.document.as_ref()?.role.as_ref()?.to_string())
     }
 
     fn summary(&self) -> String {
-        match self.document["role"].as_str() {
+        match self.role() {
             Some(role) => format!("{role}, {}", self.state()),
-            None => self.state().to_owned(),
+            None => self.state(),
         }
     }
 }

@@ -43,7 +43,7 @@ impl Action {
             Operation::Pause | Operation::Resume => snapshot
                 .members
                 .values()
-                .find(|it| it.absent_since.is_none() && !it.document.is_null())
+                .find(|it| it.absent_since.is_none() && it.document.is_some())
                 .ok_or("No member responds.")?,
             _ => snapshot
                 .members
@@ -55,7 +55,7 @@ impl Action {
             && global.synchronous_mode == SynchronousMode::On
             && !cluster.sync.has_standby(name);
         let (title, consequence) = match operation {
-            _ if status.document.is_null() => Err("The selected member does not respond.")?,
+            _ if status.document.is_none() => Err("The selected member does not respond.")?,
             Operation::Pause if global.pause => Err("The cluster is paused already.")?,
             Operation::Resume if !global.pause => Err("The cluster is not paused.")?,
             Operation::Pause => (

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use primacy_ha::{Choice, PeerReport};
+use primacy_model::api::StatusDocument;
 use primacy_model::{Cluster, Member};
 use primacy_net::Method;
 use tokio::time::{sleep, timeout};
@@ -49,5 +50,5 @@ async fn report(remote: &Remote, member: &Member) -> Option<PeerReport> {
     let answer = (remote.members)
         .call(member, Method::GET, "", None, RESPONSE_TIMEOUT)
         .await;
-    PeerReport::from_json(&serde_json::from_str(&answer.ok()?.body).ok()?)
+    PeerReport::of(&StatusDocument::parse(&answer.ok()?.body)?)
 }

@@ -13,6 +13,7 @@ pub mod synchronous;
 use std::time::Duration;
 
 use primacy_model::Member;
+use primacy_model::api::replies;
 use primacy_net::Method;
 use serde_json::Value;
 
@@ -72,8 +73,8 @@ impl Outcome {
                     202 => Status::Requested,
                     // A proxy has lost the response. Patroni's API has only texts for the other two.
                     504 => Status::Unknown,
-                    _ if body.to_lowercase().contains("status unknown")
-                        || body.starts_with("postgres is still starting") =>
+                    _ if body.to_lowercase().contains(replies::STATUS_UNKNOWN)
+                        || body.starts_with(replies::STILL_STARTING) =>
                     {
                         Status::Unknown
                     }

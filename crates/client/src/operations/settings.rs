@@ -3,8 +3,8 @@
 use futures_util::future::join_all;
 use primacy_config::{Map, problems};
 use primacy_dcs::StoreError;
+use primacy_model::api::{CheckBody, TrialResults};
 use primacy_model::{Cluster, Problem, Version, chain};
-use serde_json::json;
 
 use super::{Outcome, Status, config, pause};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
@@ -90,15 +90,15 @@ async fn overridden(
     cluster: &Cluster,
     parameters: primacy_config::Map,
 ) -> Vec<Problem> {
-    let body = json!({"parameters": parameters});
+    let body = CheckBody::Parameters { parameters };
     let requests = cluster
         .members
         .iter()
-        .map(|it| request_tests(remote, it, &body, RESPONSE_TIMEOUT));
+        .map(|it| request_tests::<TrialResults>(remote, it, &body, RESPONSE_TIMEOUT));
     join_all(requests)
         .await
         .into_iter()
         .filter_map(|it| it.ok()?)
-        .flat_map(|it| Problem::list_from_json(&it["problems"]))
+        .flat_map(|it| it.problems)
         .collect()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_ha::Rule;
+use primacy_model::api::replies;
 use primacy_model::{Cluster, FailoverRequest, Member, MemberName};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
@@ -238,11 +239,7 @@ async fn send(remote: &Remote, plan: &Plan, timeout: Duration) -> Outcome {
             .send(asked, Method::POST, endpoint, Some(&body), timeout)
     };
     let answer = Outcome::of(post(plan.kind.verb()).await);
-    if answer.code == Some(501)
-        && answer
-            .text
-            .contains("Server does not support this operation")
-    {
+    if answer.code == Some(501) && answer.text.contains(replies::UNSUPPORTED) {
         return Outcome::of(post("failover").await);
     }
     answer

@@ -5,9 +5,10 @@ use primacy_client::Remote;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::members::names;
 use primacy_client::operations::{self, Status};
-use primacy_model::{Member, MemberName, Problem, ProblemKind};
+use primacy_model::api::{StatusDocument, replies};
+use primacy_model::{Member, MemberName, ProblemKind, State};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::all_answered;
@@ -25,8 +26,6 @@ const COPY_START_TIMEOUT: Duration = Duration::from_secs(60);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total wait. It exceeds the time for a base backup of many terabytes.
 const REINIT_TIMEOUT: Duration = Duration::from_secs(48 * 3600);
-
-const CREATING: &str = "creating replica";
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let target = context.target()?;
@@ -111,7 +110,7 @@ async fn reinitialize(
         context.print(&line)?;
         let question = "Do you want to cancel it and reinitialize anyway?";
         if force
-            || !answer.text.ends_with(" already in progress")
+            || !answer.text.ends_with(replies::IN_PROGRESS)
             || !context.console.confirm(question).await?
         {
             return Ok(Reply::Refused);
@@ -120,33 +119,16 @@ async fn reinitialize(
     }
 }
 
-/// The relevant fields of `GET /patroni`.
-#[derive(Default)]
-struct MemberStatus {
-    state: String,
-    /// The postmaster's start time, which changes when the new copy starts.
-    started: Option<String>,
-    /// Why the last copy, or its checks, failed.
-    failure: Option<Problem>,
-}
-
-async fn fetch_status(remote: &Remote, member: &Member) -> Option<MemberStatus> {
+async fn fetch_status(remote: &Remote, member: &Member) -> Option<StatusDocument> {
     let answer = remote.get(member, "patroni", REQUEST_TIMEOUT).await.ok()?;
-    let status: Value = serde_json::from_str(&answer.body).ok()?;
-    let text = |key: &str| status.get(key).and_then(Value::as_str).map(str::to_owned);
-    let mut problems = Problem::list_from_json(&status["problems"]).into_iter();
-    Some(MemberStatus {
-        failure: problems.find(|it| it.is(ProblemKind::CopyFailed)),
-        state: text("state")?,
-        started: text("postmaster_start_time"),
-    })
+    StatusDocument::parse(answer.body).filter(|it| it.state.is_some())
 }
 
 /// Waits until each member has stopped copying or runs a new postmaster. Keeps waiting for members that do not respond.
 async fn wait_for(
     context: &mut Context,
     remote: &Remote,
-    mut waiting: Vec<(Member, MemberStatus)>,
+    mut waiting: Vec<(Member, StatusDocument)>,
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut copying: BTreeMap<MemberName, bool> = BTreeMap::new();
@@ -173,27 +155,29 @@ async fn wait_for(
                 continue;
             };
             let seen = copying.entry(member.name.clone()).or_default();
-            *seen |= status.state == CREATING;
+            let is_copying = status.known_state() == Some(State::CreatingReplica);
+            *seen |= is_copying;
             let before = waiting.iter().find(|(other, _)| other.name == member.name);
-            let replaced = status.started.is_some()
-                && before.is_some_and(|(_, it)| status.started != it.started);
+            // The postmaster's start time changes when the new copy starts.
+            let started = &status.postmaster_start_time;
+            let replaced = started.is_some()
+                && before.is_some_and(|(_, it)| *started != it.postmaster_start_time);
             // An empty member keeps trying, so its state does not show the failure.
-            let earlier = before.and_then(|(_, it)| it.failure.as_ref());
-            if let Some(failure) = &status.failure
+            let earlier = before.and_then(|(_, it)| it.problem(ProblemKind::CopyFailed));
+            let failure = status.problem(ProblemKind::CopyFailed);
+            if let Some(failure) = failure
                 && earlier.is_none_or(|it| it.since != failure.since)
             {
                 refuse!("{}", failure.text);
             }
-            if status.state != CREATING
-                && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT)
-            {
+            if !is_copying && (*seen || replaced || begin.elapsed() > COPY_START_TIMEOUT) {
                 let end = ended_at
                     .entry(member.name.clone())
                     .or_insert_with(Instant::now);
                 if !replaced && end.elapsed() < REPORT_TIMEOUT {
                     continue;
                 }
-                if let Some(failure) = status.failure.filter(|_| !replaced) {
+                if let Some(failure) = failure.filter(|_| !replaced) {
                     refuse!("{}", failure.text);
                 }
                 if !*seen && !replaced {

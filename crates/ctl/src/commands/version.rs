@@ -1,6 +1,7 @@
 use primacy_client::Remote;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::members::RoleFilter;
+use primacy_model::api::StatusDocument;
 use primacy_model::{Member, PATRONI_VERSION, json_line};
 use serde_json::{Value, json};
 
@@ -77,19 +78,14 @@ async fn of_members(context: &mut Context, prints: bool) -> Result<Vec<Value>, F
 /// Returns the versions of Patroni and of PostgreSQL.
 async fn of_member(remote: &Remote, member: &Member) -> Result<(String, Option<String>), String> {
     let answer = remote.get(member, "", REQUEST_TIMEOUT).await?;
-    let status: Value = serde_json::from_str(&answer.body)
-        .map_err(|_| format!("the answer is not JSON (status code {})", answer.status))?;
-    let patroni = status
-        .get("patroni")
-        .and_then(|patroni| patroni.get("version"))
-        .and_then(Value::as_str);
-    let patroni = patroni.ok_or("the answer has no version")?;
-    let server = status.get("server_version").and_then(Value::as_u64);
-    Ok((patroni.to_owned(), server.map(server_version)))
+    let status = StatusDocument::parse(&answer.body)
+        .ok_or_else(|| format!("the answer is not JSON (status code {})", answer.status))?;
+    let patroni = status.agent.version.ok_or("the answer has no version")?;
+    Ok((patroni, status.server_version.map(server_version)))
 }
 
 /// Two parts since version 10, three before.
-fn server_version(number: u64) -> String {
+fn server_version(number: u32) -> String {
     match number / 10_000 {
         major @ 10.. => format!("{major}.{}", number % 10_000),
         major => format!("{major}.{}.{}", number / 100 % 100, number % 100),

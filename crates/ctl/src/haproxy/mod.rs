@@ -22,8 +22,8 @@ use std::{fs, io};
 use futures_util::future::join_all;
 use primacy_client::Remote;
 use primacy_client::check::ProxyFindings;
+use primacy_model::api::StatusDocument;
 use primacy_model::{Cluster, Member};
-use serde_json::Value;
 use tokio::time::timeout;
 
 pub(crate) use self::configuration::Configuration;
@@ -124,9 +124,9 @@ async fn resolve(hosts: Vec<String>) -> Addresses {
 async fn require_role(remote: &Remote, cluster: &Cluster, member: &Member) -> Result<(), Obstacle> {
     let response = remote.get(member, "", RESPONSE_TIMEOUT).await;
     let status = response.map_err(|_| Obstacle::Untested("does not respond".into()))?;
-    let status: Value = serde_json::from_str(&status.body).unwrap_or_default();
+    let status = StatusDocument::parse(&status.body).unwrap_or_default();
     let leads = cluster.is_led_by(&member.name);
-    match status["state"] == "running" && (status["role"] == "replica") != leads {
+    match status.is_running() && status.has_role(primacy_model::Role::Replica) != leads {
         true => Ok(()),
         false => Err(Obstacle::Untested(
             "is stopped, or is changing its role".into(),

@@ -6,6 +6,7 @@ use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use primacy_client::operations::overrides::{Overrides, Setting};
 use primacy_client::{Remote, Target, global_config};
+use primacy_model::api::{CheckBody, TrialResults, Trials};
 use primacy_model::{Cluster, Member, ProblemKind, slot_name};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -203,7 +204,11 @@ async fn drop_slot(
         }
         // A leader before 0.5.0 must look for problems while it knows that the slot has not just expired.
         sleep(global.loop_wait).await;
-        let _ = request_tests(remote, leader, &json!({"routine": true}), REQUEST_TIMEOUT).await;
+        let body = CheckBody::Trials(Trials {
+            routine: true,
+            ..Trials::default()
+        });
+        let _ = request_tests::<TrialResults>(remote, leader, &body, REQUEST_TIMEOUT).await;
     };
     let limit = global.ttl + REQUEST_TIMEOUT;
     let outcome = match overrides

@@ -107,7 +107,7 @@ fn draw_members(frame: &mut Frame, area: Rect, view: &View, snapshot: &Snapshot,
         for (width, cell) in widths.iter_mut().zip(&cells) {
             *width = cell.width().max(*width);
         }
-        table.push(match status.state() {
+        table.push(match status.state().as_str() {
             _ if status.silence.is_some() => Row::new(cells).red(),
             "running" if status.is_primary() => Row::new(cells).bold(),
             "streaming" => Row::new(cells),

@@ -39,7 +39,7 @@ fn snapshot() -> Snapshot {
         snapshot.update_member(
             &name.into(),
             Ok(MemberResponse {
-                document,
+                document: Some(primacy_model::api::StatusDocument::from_json(&document)),
                 routers: vec![primacy_model::routing::RouterStatus {
                     address: "10.0.0.5:5000".into(),
                     ..Default::default()

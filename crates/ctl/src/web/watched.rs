@@ -275,7 +275,7 @@ impl Watched {
         loop {
             sleep(STEP_INTERVAL).await;
             let mut members = self.observer.overview().members;
-            members.retain(|it| !it.document.is_null());
+            members.retain(|it| it.document.is_some());
             requested.retain(|name| members.iter().any(|it| it.member.name == *name));
             members.retain(|it| requested.insert(it.member.name.clone()));
             let since = Some(Timestamp::now() - JOURNAL_MAX_AGE);
@@ -344,6 +344,6 @@ fn shape(overview: &Overview) -> Option<String> {
 
 /// Returns the release of a member's PostgreSQL, such as `17.2`.
 pub(super) fn postgresql(member: &MemberOverview) -> Option<String> {
-    let version = member.document["server_version"].as_u64()?;
+    let version = member.document.as_ref()?.server_version?;
     Some(format!("{}.{}", version / 10_000, version % 10_000))
 }

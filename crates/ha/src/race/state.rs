@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_config::scalar::truthy;
-use primacy_model::{Lsn, MemberName, Role, Tags, Timeline, Version};
-use serde_json::Value;
+use primacy_model::api::StatusDocument;
+use primacy_model::{Lsn, MemberName, Tags, Timeline, Version};
 
 use crate::replay::Replay;
 use crate::time::Moment;
@@ -38,34 +37,24 @@ pub struct PeerReport {
 }
 
 impl PeerReport {
-    /// Reads a response to `GET /patroni`. Returns `None` without a WAL position: such a member counts as unreachable.
-    pub fn from_json(document: &Value) -> Option<Self> {
-        let wal = ["wal", "xlog"]
-            .iter()
-            .find_map(|key| document.get(key).filter(|it| it.is_object()))?;
-        let location = |key: &str| Lsn(wal.get(key).and_then(Value::as_u64).unwrap_or(0));
-        let role = document["role"].as_str().and_then(Role::parse);
-        let in_recovery = location("location") == Lsn::ZERO && role != Some(Role::Primary);
+    /// Returns `None` without a WAL position: such a member counts as unreachable.
+    pub fn of(status: &StatusDocument) -> Option<Self> {
+        let (wal, in_recovery) = (status.xlog.as_ref()?, !status.may_be_primary());
+        let position = match in_recovery {
+            true => wal.received_location.max(wal.replayed_location),
+            false => wal.location,
+        };
         Some(PeerReport {
             in_recovery,
-            position: match in_recovery {
-                true => location("received_location").max(location("replayed_location")),
-                false => location("location"),
-            },
-            is_replaying_local_wal: wal.get("replaying_local_wal").is_some_and(truthy),
-            replay: Replay::from_json(wal),
-            timeline: document["timeline"].as_u64().and_then(Timeline::known),
-            wal_writer: wal
-                .get("written_by")
-                .and_then(Value::as_str)
-                .map(Into::into),
-            site: document["site"].as_str().map(Into::into),
-            tags: document
-                .get("tags")
-                .map(Tags::from_json)
-                .unwrap_or_default(),
-            watchdog_failed: truthy(&document["watchdog_failed"]),
-            failsafe_active: truthy(&document["failsafe_mode_is_active"]),
+            position: position.unwrap_or_default(),
+            is_replaying_local_wal: wal.replaying_local_wal,
+            replay: Replay::reported(wal),
+            timeline: status.timeline,
+            wal_writer: wal.written_by.clone(),
+            site: status.site.clone(),
+            tags: status.tags.clone(),
+            watchdog_failed: status.watchdog_failed,
+            failsafe_active: status.failsafe_mode_is_active,
         })
     }
 }

@@ -9,8 +9,8 @@ mod tests;
 use std::fmt;
 use std::time::Duration;
 
+use primacy_model::api::Positions;
 use primacy_model::{Cluster, Lsn, Member, WalSender, WalStatus, readable_size};
-use serde_json::{Value, json};
 
 use crate::race::state::PeerReport;
 use crate::situation::Situation;
@@ -72,30 +72,26 @@ impl Replay {
         }
     }
 
-    /// Reads the object `xlog` of `GET /patroni`. Patroni and earlier releases report only the positions and a pause.
-    pub fn from_json(xlog: &Value) -> Self {
-        let pair = |one: &str, other: &str| xlog[one].as_u64().zip(xlog[other].as_u64());
+    /// Reads a member's status. Patroni and earlier releases report only the positions and a pause.
+    pub fn reported(xlog: &Positions) -> Self {
+        let positions = xlog.replayed_location.zip(xlog.received_location);
+        let rates = xlog.replay_rate.zip(xlog.receive_rate);
         Replay {
-            backlog: pair("received_location", "replayed_location")
-                .map_or(0, |(end, at)| end.saturating_sub(at)),
-            is_held: xlog["paused"] == true || xlog["replay_held"] == true,
-            is_delayed: xlog["replay_delayed"] == true,
-            rates: pair("replay_rate", "receive_rate")
-                .map(|(replayed, received)| ReplayRates { replayed, received }),
+            backlog: positions.map_or(0, |(at, end)| at.behind(end)),
+            is_held: xlog.paused || xlog.replay_held,
+            is_delayed: xlog.replay_delayed,
+            rates: rates.map(|(replayed, received)| ReplayRates { replayed, received }),
         }
     }
 
-    /// Adds the fields that Patroni lacks to the object `xlog`, if there is a backlog or a delay.
-    pub fn add_to(&self, xlog: &mut Value) {
-        if self.is_delayed {
-            xlog["replay_delayed"] = json!(true);
-        }
+    /// Adds the fields that Patroni lacks to a status, if there is a backlog or a delay.
+    pub fn add_to(&self, xlog: &mut Positions) {
+        xlog.replay_delayed |= self.is_delayed;
         match self.rates {
-            _ if self.backlog < PAGE || xlog["paused"] == true => {}
-            _ if self.is_held => xlog["replay_held"] = json!(true),
-            Some(rates) => {
-                xlog["replay_rate"] = json!(rates.replayed);
-                xlog["receive_rate"] = json!(rates.received);
+            _ if self.backlog < PAGE || xlog.paused => {}
+            _ if self.is_held => xlog.replay_held = true,
+            Some(it) => {
+                (xlog.replay_rate, xlog.receive_rate) = (Some(it.replayed), Some(it.received))
             }
             None => {}
         }

@@ -1,6 +1,7 @@
 //! The estimate of replay, and the choices that depend on it.
 
 use primacy_model::MemberName;
+use serde_json::json;
 
 use super::*;
 use crate::tests::world::{NOW, POSITION, World, replica_wal, slow_replay};

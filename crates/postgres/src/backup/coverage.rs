@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use jiff::Timestamp;
-use primacy_model::{Lsn, Timeline};
-use serde::Serialize;
+use primacy_model::{Lsn, Period, Timeline};
 
 use super::lineage::Restore;
 use super::segment::Summary;
-use super::{Backup, Catalog, Lineage, WalFile, utc};
+use super::{Backup, Catalog, Lineage, WalFile};
 use crate::wal::foreign_timeline::history_file;
 
 /// Time for which a gap must stay the same before it counts. Files overtake each other in a parallel `archive-push`, and after a failover.
@@ -40,14 +39,6 @@ pub(super) struct Listing {
     pub(super) empty: BTreeSet<WalFile>,
     /// When each history file was stored.
     pub(super) stored_at: BTreeMap<Timeline, Timestamp>,
-}
-
-/// Times to which a restore is possible. Both ends are whole seconds, and belong to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Period {
-    pub from: Timestamp,
-    pub to: Timestamp,
-    pub timeline: Timeline,
 }
 
 /// Files that the archive lacks, although it has later ones. An empty or damaged file counts as missing.
@@ -280,18 +271,6 @@ impl Coverage {
     /// Returns why the end of the WAL could not be read.
     pub fn unreadable_end(&self) -> Option<&str> {
         self.tails.values().next_back()?.error.as_deref()
-    }
-}
-
-impl fmt::Display for Period {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} to {} (timeline {})",
-            utc(self.from),
-            utc(self.to),
-            self.timeline
-        )
     }
 }
 

@@ -26,7 +26,7 @@ mod wal_file;
 pub use branches::Branch;
 pub use catalog::{Backup, BackupKind, Catalog};
 pub use copy::{FetchError, RestoredCopy, tablespaces};
-pub use coverage::{Coverage, GAP_DELAY, Gap, Period};
+pub use coverage::{Coverage, GAP_DELAY, Gap};
 pub use exchange::{Data, Directories, Places, Presence};
 pub use lineage::Lineage;
 pub use plan::{RestorePlan, Target};

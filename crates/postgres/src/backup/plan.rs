@@ -7,10 +7,11 @@
 use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
+use primacy_model::Period;
 use primacy_model::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::coverage::{Chain, Period};
+use super::coverage::Chain;
 use super::lineage::Restore;
 use super::{Backup, Catalog, Coverage, WalFile, utc};
 use crate::Error;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use primacy_config::local::Ctl;
 use primacy_config::{HostPort, Secret};
+use primacy_model::api::StatusDocument;
 use primacy_model::routing::{
     DrainPhase, LONG_TRANSACTION_AGE, Port, RoutedMember, RoutingRequest, RoutingResponse, VERSION,
 };
@@ -101,8 +102,9 @@ impl Agents {
                 let answer = client
                     .get(&format!("{url}/patroni"), Instant::now() + REQUEST_TIMEOUT)
                     .await;
-                let is_seed =
-                    answer.is_ok_and(|it| it.json()["patroni"]["scope"].as_str() == scope);
+                let is_seed = answer.is_ok_and(|it| {
+                    StatusDocument::from_json(&it.json()).agent.scope.as_deref() == scope
+                });
                 is_seed.then_some(()).ok_or(())
             };
             let attempts =
@@ -374,15 +376,15 @@ impl Agents {
             }
         };
         let leader = get("/leader").await?;
-        let status = leader.json();
-        let text = |key: &str| status["patroni"][key].as_str().map(str::to_owned);
-        let scope = text("scope")
+        let status = StatusDocument::from_json(&leader.json());
+        let standby_cluster = status.has_role(primacy_model::Role::StandbyLeader);
+        let scope = (status.agent.scope)
             .ok_or_else(|| format!("the response of {url}/leader is not that of an agent"))?;
         Ok(RoutingResponse {
             scope,
-            name: text("name").unwrap_or_default(),
+            name: status.agent.name.unwrap_or_default(),
             leader: leader.status == StatusCode::OK,
-            standby_cluster: status["role"] == "standby_leader",
+            standby_cluster,
             readable,
             hba_ok: true,
             members,

@@ -10,7 +10,7 @@ use crate::logging::QueueStatus;
 fn text(published: &StatusSnapshot) -> String {
     let fresh = Some(&*published.observation);
     let status = Status::new(published, fresh, QueueStatus::default(), Instant::now());
-    json_line(&status.to_json()).replace(PATRONI_VERSION, "4.1.4")
+    json_line(&status.document().to_json()).replace(PATRONI_VERSION, "4.1.4")
 }
 
 /// The expected texts are answers of Patroni.
@@ -172,7 +172,7 @@ fn no_stale_observation_is_reported() {
         QueueStatus { queued: 3, lost: 1 },
         Instant::now(),
     );
-    let document = status.to_json();
+    let document = status.document().to_json();
     for key in [
         "xlog",
         "timeline",
@@ -198,7 +198,9 @@ fn the_log_queue_is_reported_from_the_third_record_on() {
     let published = replica();
     let reported = |queued| {
         let queue = QueueStatus { queued, lost: 1 };
-        let document = Status::new(&published, None, queue, Instant::now()).to_json();
+        let document = Status::new(&published, None, queue, Instant::now())
+            .document()
+            .to_json();
         let keys = ["logger_queue_size", "logger_records_lost"];
         keys.map(|key| document.get(key).cloned())
     };

@@ -45,7 +45,7 @@ fn bodies() {
         let Ok(value) = serde_json::from_str::<Value>(input) else {
             return false;
         };
-        let peer = PeerReport::from_json(&value);
+        let peer = PeerReport::of(&primacy_model::api::StatusDocument::from_json(&value));
         let nothing = Map::new();
         let body = value.as_object().unwrap_or(&nothing);
         let mut understood = peer.is_some();

@@ -242,7 +242,11 @@ fn a_view_expires() {
     let until = published.view_until;
     let before = until - Duration::from_nanos(1);
     assert!(published.view(before).is_some() && published.view(until).is_none());
-    let document = |now| Status::new(&published, None, Default::default(), now).to_json();
+    let document = |now| {
+        Status::new(&published, None, Default::default(), now)
+            .document()
+            .to_json()
+    };
     assert_eq!(document(before).get("cluster_unlocked"), None);
     assert_eq!(document(until)["cluster_unlocked"], true);
 }
@@ -422,7 +426,9 @@ fn hang_no_response_excludes_a_replica_from_health_checks() {
     assert_eq!(codes(&hangs(replica()), &["/replica", "/health"]), "..");
     let document = |published: &StatusSnapshot| {
         let fresh = Some(&*published.observation);
-        Status::new(published, fresh, Default::default(), Instant::now()).to_json()
+        Status::new(published, fresh, Default::default(), Instant::now())
+            .document()
+            .to_json()
     };
     let reported = document(&hangs(replica()));
     assert_eq!(reported["hang"], json!({"connection": 7}));

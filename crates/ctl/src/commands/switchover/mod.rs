@@ -10,6 +10,7 @@ use primacy_client::operations::switchover::{Plan, confirmation, request};
 use primacy_client::operations::{Outcome, Status, failover, synchronous};
 use primacy_client::{Remote, Target, store_deadline};
 use primacy_dcs::Expected;
+use primacy_model::api::replies;
 use primacy_model::{Cluster, FailoverRequest, MemberName};
 
 pub(super) use self::questions::requested_site;
@@ -276,7 +277,7 @@ async fn finish(
     };
     context.print(format!("{action} {outcome}, details: {status}, {body}"))?;
     context.fail_if_strict(format!("{} {outcome}", kind.verb()));
-    if context.program == Program::Primacy && body.contains("sync_standby") {
+    if context.program == Program::Primacy && body.contains(replies::NOT_SYNCHRONOUS) {
         let standbys = remote.read(target).await?.sync.standbys;
         let names: Vec<&str> = standbys.iter().map(|it| it.as_str()).collect();
         let names = if names.is_empty() {

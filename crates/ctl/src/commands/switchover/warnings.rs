@@ -6,6 +6,7 @@ use primacy_client::check::{indispensable_hosts, quorum_warning};
 use primacy_client::operations::switchover::{Kind, Plan, hang_advice};
 use primacy_client::{Remote, global_config};
 use primacy_dcs::{Majority, Roster};
+use primacy_model::api::StatusDocument;
 use primacy_model::{Cluster, Member};
 
 /// Maximum time for the voters of the store to respond. Only a warning depends on them.
@@ -85,8 +86,7 @@ async fn unfinished_replay(remote: &Remote, cluster: &Cluster) -> Option<String>
         .leader_member()
         .filter(|_| global_config(cluster).standby_cluster.is_none())?;
     let response = remote.get(leader, "", STATUS_TIMEOUT).await.ok()?;
-    let replay =
-        primacy_ha::PeerReport::from_json(&serde_json::from_str(&response.body).ok()?)?.replay;
+    let replay = primacy_ha::PeerReport::of(&StatusDocument::parse(&response.body)?)?.replay;
     replay.may_take_long().then(|| {
         format!(
             "{} is still read-only: it must first replay {replay}",

@@ -6,6 +6,7 @@ use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
 use primacy_config::BackupConfig;
 use primacy_model::NO_ARCHIVE;
+use primacy_model::api::{CheckBody, RepositoryResult, Stanza};
 use primacy_model::{Cluster, Timeline};
 use primacy_postgres::backup::{self, ArchiveReader, BackupKind, Catalog, Repository, utc};
 use serde_json::json;
@@ -229,23 +230,14 @@ async fn require_on_all_members(
     primary: &Primary,
 ) -> Result<(), Failure> {
     for other in &cluster.members {
-        let reason = match request_tests(
-            &member.remote,
-            other,
-            &json!({"repository": true}),
-            REQUEST_TIMEOUT,
-        )
-        .await
-        {
-            Err(error) => error,
-            Ok(tests) => match &tests.unwrap_or_default()["repository"] {
-                found if found["system"] == *primary.system => continue,
-                found if found.is_null() => "it runs Patroni or an older release".into(),
-                found => found["error"]
-                    .as_str()
-                    .unwrap_or("it finds the stanza of another cluster")
-                    .into(),
-            },
+        let body = CheckBody::Repository { repository: true };
+        let result =
+            request_tests::<RepositoryResult>(&member.remote, other, &body, REQUEST_TIMEOUT).await;
+        let reason = match result.map(|it| it?.repository) {
+            Err(error) | Ok(Some(Stanza::Error(error))) => error,
+            Ok(Some(Stanza::System(system))) if system == *primary.system => continue,
+            Ok(Some(Stanza::System(_))) => "it finds the stanza of another cluster".into(),
+            Ok(None) => "it runs Patroni or an older release".into(),
         };
         refuse!(
             "{} cannot use the repository: {reason}. Every member needs this host's pgbackrest.conf, and the same storage behind it",

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools;
 use primacy_client::{escape, global_config};
+use primacy_model::Period;
 use primacy_model::Timeline;
-use primacy_postgres::backup::{ArchiveReader, Backup, Catalog, Period, Repository};
+use primacy_postgres::backup::{ArchiveReader, Backup, Catalog, Repository};
 
 use super::results;
 use crate::Failure;

@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use primacy_client::global_config;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::observe::facts::request_tests;
+use primacy_model::api::{CheckBody, TrialResults};
 use primacy_model::{Cluster, readable_size};
 use primacy_postgres::backup::{
     self, ArchiveReader, Backup, BackupKind, Catalog, GAP_DELAY, Gap, Lineage, Repository,
@@ -188,12 +189,12 @@ async fn report(
         progress.step(format!("Warning: {error}"));
     }
     // The agents read the repository for this request, so their warnings end now.
-    let body = json!({});
+    let body = CheckBody::Trials(Default::default());
     join_all(
         cluster
             .members
             .iter()
-            .map(|it| request_tests(&member.remote, it, &body, REQUEST_TIMEOUT)),
+            .map(|it| request_tests::<TrialResults>(&member.remote, it, &body, REQUEST_TIMEOUT)),
     )
     .await;
     if last.is_damaged {

@@ -8,6 +8,7 @@ use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::{Remote, Target};
 use primacy_config::Map;
 use primacy_ha::link::changes::{self, Demotion};
+use primacy_model::api::StatusDocument;
 use primacy_model::link::{SiteReport, SiteRole};
 use primacy_model::{Cluster, Member, ProblemKind, ReplicationState, Role, State, readable_size};
 use tokio::time::Instant;
@@ -23,8 +24,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Returns what the leader knows about the linked sites.
 pub(crate) async fn reports(remote: &Remote, leader: &Member) -> Vec<SiteReport> {
     let answer = remote.get(leader, "patroni", REQUEST_TIMEOUT).await.ok();
-    let status = answer.and_then(|it| serde_json::from_str(&it.body).ok());
-    SiteReport::list_of(&status.unwrap_or_default())
+    let status = answer.and_then(|it| StatusDocument::parse(it.body));
+    status.unwrap_or_default().linked_sites
 }
 
 /// Plans the demotion of a linked site. `section` has the options of the command line.

@@ -73,7 +73,7 @@ pub(super) async fn running_status(remote: &Remote, member: &Member) -> Result<S
     let name = &member.name;
     let status = Status::read(remote, member).await;
     let status = status.map_err(|error| format!("{name} does not respond: {error}"))?;
-    let state = status.state.as_deref().unwrap_or("unknown");
+    let state = (status.state.as_ref()).map_or("unknown".into(), ToString::to_string);
     require!(
         status.is_running,
         "{name} is in the state '{state}'. `primacy list` shows its problems"

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use primacy_client::Remote;
 use primacy_config::StandbyCluster;
-use primacy_model::{Lsn, Member, readable_size};
+use primacy_model::api::{CheckBody, UpstreamAddress, UpstreamResult, UpstreamResults, lenient};
+use primacy_model::{Member, readable_size};
 use primacy_net::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::snapshot::{Status, running_status};
@@ -14,30 +14,21 @@ use super::snapshot::{Status, running_status};
 /// Maximum time for the response. The member gives up a login after three seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of a replication login.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Upstream {
-    pub(super) address: String,
-    pub(super) error: Option<String>,
-    accepts_writes: bool,
-    location: u64,
-}
-
 /// Lets `member` log in at each host and port. Returns `None` if its agent has no such test.
 pub(super) async fn test(
     remote: &Remote,
     member: &Member,
     addresses: &[(String, u16)],
-) -> Result<Option<Vec<Upstream>>, String> {
-    let address = |(host, port): &(String, u16)| json!({"host": host, "port": port});
-    let body = json!({"upstreams": Value::from_iter(addresses.iter().map(address))});
+) -> Result<Option<Vec<UpstreamResult>>, String> {
+    let address = |(host, port)| UpstreamAddress { host, port };
+    let upstreams = addresses.iter().cloned().map(address).collect();
+    let body = json!(CheckBody::Upstreams { upstreams });
     let members = &remote.members;
     let request = members.call(member, Method::POST, "check", Some(&body), RESPONSE_TIMEOUT);
     let answer = request.await?;
     let document: Value = serde_json::from_str(&answer.body).unwrap_or_default();
     match answer.status {
-        200 | 501 => Ok(Vec::deserialize(&document["upstreams"]).ok()),
+        200 | 501 => Ok(lenient::<UpstreamResults>(&document).upstreams),
         status => Err(format!("status code {status}")),
     }
 }
@@ -63,7 +54,7 @@ pub(crate) async fn promotion_risk(
         warning: status
             .ok()
             .and_then(|it| risk(&leader.name, &it, &upstreams)),
-        is_upstream_writable: upstreams.iter().any(|it| it.accepts_writes),
+        is_upstream_writable: upstreams.iter().any(|it| it.accepts_writes == Some(true)),
     }
 }
 
@@ -77,7 +68,10 @@ pub(crate) async fn is_writable(
         .await
         .ok()
         .flatten();
-    upstreams.iter().flatten().any(|it| it.accepts_writes)
+    upstreams
+        .iter()
+        .flatten()
+        .any(|it| it.accepts_writes == Some(true))
 }
 
 /// Pairs hosts and ports as libpq does.
@@ -92,10 +86,11 @@ fn addresses(section: &StandbyCluster) -> Vec<(String, u16)> {
     pairs.filter_map(parse).collect()
 }
 
-fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
+fn risk(name: &str, status: &Status, upstreams: &[UpstreamResult]) -> Option<String> {
     const REMEDY: &str = "Use `primacy switchover-site`, or run `demote-cluster` there first";
     let reached = upstreams.iter().filter(|it| it.error.is_none());
-    let Some(upstream) = reached.max_by_key(|it| (it.accepts_writes, it.location)) else {
+    let Some(upstream) = reached.max_by_key(|it| (it.accepts_writes == Some(true), it.location))
+    else {
         return Some(match status.streams {
             // A receiver keeps its state for a minute after the loss of its upstream.
             true if !upstreams.is_empty() => format!(
@@ -113,9 +108,11 @@ fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
     };
     let (address, missing) = (
         &upstream.address,
-        status.position.behind(Lsn(upstream.location)),
+        status
+            .position
+            .behind(upstream.location.unwrap_or_default()),
     );
-    if upstream.accepts_writes {
+    if upstream.accepts_writes == Some(true) {
         Some(format!(
             "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}. If a linked site \
              is lost afterwards, repeat `promote-cluster`, so that it stays read-only when it returns"
@@ -140,6 +137,8 @@ fn risk(name: &str, status: &Status, upstreams: &[Upstream]) -> Option<String> {
 mod tests {
     use super::super::snapshot::tests::assert_obstacle;
     use super::*;
+    use primacy_model::Lsn;
+    use serde::Deserialize;
 
     #[test]
     fn risks_of_a_promotion() {

@@ -73,7 +73,9 @@ impl<'a> Standbys<'a> {
                     }
                 }
             }
-            let state = status.state.unwrap_or_else(|| "not responding".into());
+            let state = status
+                .state
+                .map_or("not responding".into(), |it| it.to_string());
             round.late.push((name.clone(), state));
         }
         Ok(round)

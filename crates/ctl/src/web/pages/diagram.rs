@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use primacy_client::check::{router_line, router_sessions};
 use primacy_client::global_config;
 use primacy_client::observe::overview::{MemberOverview, Overview};
-use serde_json::Value;
+use primacy_model::api::Sender;
 
 use crate::render::topology::{Node, tree};
 
@@ -115,27 +115,25 @@ fn items(overview: &Overview) -> Vec<Item> {
 fn sender<'a>(
     members: &'a [MemberOverview],
     standby: &MemberOverview,
-) -> Option<(&'a str, &'a Value)> {
+) -> Option<(&'a str, &'a Sender)> {
     members.iter().find_map(|sender| {
-        let mut connections = sender.document["replication"].as_array()?.iter();
-        let name = &standby.member.name;
-        let own = connections.find(|it| {
-            it["application_name"]
-                .as_str()
-                .is_some_and(|it| name.matches_application_name(it))
-        });
+        let own = sender
+            .document
+            .as_ref()?
+            .senders_to(&standby.member.name)
+            .next();
         Some((sender.member.name.as_str(), own?))
     })
 }
 
-fn link(standby: &MemberOverview, connection: Option<&Value>) -> (&'static str, String) {
+fn link(standby: &MemberOverview, connection: Option<&Sender>) -> (&'static str, String) {
     let lag = standby
         .replay_lag_bytes
         .map(|_| format!(" · {}", standby.replay_lag))
         .unwrap_or_default();
     match (
         standby.state.as_str(),
-        connection.and_then(|it| it["sync_state"].as_str()),
+        connection.and_then(|it| it.sync_state.as_deref()),
     ) {
         ("streaming", Some(mode @ ("sync" | "quorum"))) => ("sync", format!("{mode}{lag}")),
         ("streaming", Some(_)) => ("async", format!("async{lag}")),

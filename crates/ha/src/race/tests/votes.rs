@@ -41,7 +41,8 @@ fn race(me: &'static str, mine: Wal, theirs: Wal, is_peer_withdrawn: bool) -> Wo
         "timeline": theirs.1,
         "xlog": {"received_location": POSITION.0 + theirs.2, "written_by": theirs.0},
     });
-    let mut report = PeerReport::from_json(&report).expect("a report");
+    let mut report =
+        PeerReport::of(&primacy_model::api::StatusDocument::from_json(&report)).expect("a report");
     report.tags = Tags::from_json(&json!({"nofailover": is_peer_withdrawn}));
     world.peers = Some([(other.into(), Some(report))].into());
     world

@@ -252,8 +252,11 @@ fn synchronous_candidates(snapshot: &Snapshot) -> impl Iterator<Item = &Member> 
 /// Returns a parameter that standbys must match, and that a restart lowers.
 fn lowered(status: &Status) -> Option<&'static str> {
     MATCHED_PARAMETERS.into_iter().find(|name| {
-        let value = |key: &str| status.pending[name][key].as_str()?.parse::<u64>().ok();
-        value("new_value").is_some_and(|new| Some(new) < value("old_value"))
+        let values = status.pending.reasons.get(*name);
+        values.is_some_and(|(old, new)| {
+            new.parse::<u64>()
+                .is_ok_and(|new| Some(new) < old.parse().ok())
+        })
     })
 }
 
@@ -285,7 +288,8 @@ mod tests {
     fn pend(snapshot: &mut Snapshot, member: &str, value: &str) {
         let status = snapshot.edit(member);
         status.has_pending_restart = true;
-        status.pending = json!({"max_connections": {"old_value": "100", "new_value": value}});
+        status.pending =
+            json!({"max_connections": {"old_value": "100", "new_value": value}}).into();
     }
 
     fn at(seconds: i64) -> Timestamp {

@@ -9,6 +9,8 @@ mod tests;
 use std::time::Duration;
 
 use primacy_client::status::Status;
+use primacy_model::State;
+use primacy_model::api::Word;
 use primacy_model::{Cluster, Member, MemberName, Problem, ProblemKind, RESTORE_FORMAT, Timeline};
 use primacy_postgres::backup::Data::{AtTarget, Other, Vacant};
 use primacy_postgres::backup::Presence::{Absent, Partial, Whole};
@@ -148,7 +150,7 @@ pub(super) fn next_standby_step<'a>(
     }
     let problems = &standby.member.data.problems;
     let problem = |kind| problems.iter().find(|it| it.is(kind));
-    let is_stopped = status.state.as_deref() == Some("stopped");
+    let is_stopped = status.state == Some(Word::Known(State::Stopped));
     let is_delayed = status.is_replay_delayed && standby.member.data.tags.nofailover();
     match standby.copied {
         _ if is_delayed && problem(ProblemKind::Diverged).is_none() => StandbyStep::FollowsLater,

@@ -189,7 +189,7 @@ fn a_standby_gets_one_new_copy_if_it_cannot_rewind() {
             ..MemberData::default()
         });
         let status = Status {
-            state: state.map(String::from),
+            state: state.and_then(State::parse).map(Word::Known),
             streams: streams.is_some(),
             timeline: streams.map(Timeline),
             ..Status::default()
