@@ -91,13 +91,10 @@ impl Facts<'_> {
     }
 
     /// Returns the warnings that change no exit status.
-    pub(super) fn advice(&self, is_switchover: bool) -> Vec<Problem> {
+    pub(super) fn advice(&self, of_question: Option<Problem>) -> Vec<Problem> {
         let members = self.members.values().flatten();
         let mut advice = Vec::from_iter(members.flat_map(|it| it.advice.clone()));
-        advice.extend(match is_switchover {
-            true => self.indispensable_voters(),
-            false => self.indispensable_standby(),
-        });
+        advice.extend(of_question);
         let settings = self.cluster.config.as_ref().map(|it| &it.value);
         advice.extend(settings.and_then(|it| own_roles::problem(self.scope, it)));
         // Another program may collect the files from each host.

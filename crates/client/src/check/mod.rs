@@ -18,6 +18,7 @@ mod surroundings;
 mod switchover;
 #[cfg(test)]
 mod tests;
+mod verdict;
 mod voters;
 
 use std::collections::BTreeMap;
@@ -34,21 +35,18 @@ use primacy_model::api::StatusDocument;
 use primacy_model::routing::RouterStatus;
 use primacy_model::{
     ArchivedFile, Cluster, ConnUrl, Member, MemberName, PeerContact, Period, Problem, ProblemKind,
-    Profile, Severity, State,
+    Profile,
 };
 use serde_json::Value;
 
 use crate::http::RequestError;
-use crate::long_operation::{Kind, LongOperation};
-use crate::operations::switchover::hang_advice;
 pub use change::settle_time;
-use downtime::whole_seconds;
-use findings::is_superseded;
 pub use incident::{Incident, Writes};
 pub use problems::problem_lines;
 pub use report::{Backups, Failover, ProxyFindings, Report};
 use routers::router_advice;
 pub use routers::{distinct_routers, router_line, router_sessions};
+pub use verdict::judge;
 pub use voters::{indispensable_hosts, quorum_warning};
 
 /// What is known about a cluster.
@@ -104,116 +102,7 @@ pub(crate) struct StoreFacts {
     pub problems: Vec<Problem>,
 }
 
-/// Judges the loss of the leader's host, or a switchover to `chosen`.
-pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
-    let (cluster, is_switchover) = (facts.cluster, chosen.is_some());
-    let forecast = facts.forecast(chosen);
-    let hidden = facts.hidden_candidates(&forecast, chosen);
-    let untested = facts
-        .members
-        .keys()
-        .filter(|name| facts.of(name).is_some_and(|it| it.problems.is_none()));
-    let untested: Vec<MemberName> = untested.cloned().collect();
-    // As in the agent, a cluster without any candidate has only that problem.
-    let sites = match is_switchover || forecast.winners.is_empty() || facts.global.pause {
-        true => Vec::new(),
-        false => facts.site_losses(),
-    };
-    let mut problems = Vec::from_iter(sites.iter().filter_map(|it| it.problem(&facts.global)));
-    let mut reported = Vec::new();
-    if !is_switchover {
-        reported.extend(facts.failover_problems(&forecast, &hidden));
-    }
-    reported.extend(facts.reported_problems());
-    reported.retain(|it| !is_superseded(it, &forecast, &hidden, &problems));
-    problems.extend(reported);
-    problems.extend(facts.differences(&problems));
-    problems.extend(facts.cluster_problems(&untested));
-    let problems = cluster.triage(causes::without_consequences(problems));
-    let is_failover_lossless = facts.is_synchronous() && facts.commits_wait();
-    let exceptions = match is_failover_lossless && !is_switchover {
-        true => facts.exceptions(&forecast),
-        false => Vec::new(),
-    };
-    let is_lossless = chosen.is_some_and(|it| facts.is_switchover_lossless(it))
-        || is_failover_lossless && exceptions.is_empty();
-    let standbys = facts.needed_standbys(&forecast, &problems, is_switchover);
-    let mut report = Report {
-        failover: facts.failover(&forecast, &problems, is_switchover, is_lossless),
-        doubt: None,
-        incident: facts.incident(),
-        operation: LongOperation::of(cluster, facts.now),
-        linked_sites: (cluster.leader_name().and_then(|it| facts.of(it)))
-            .map_or_else(Vec::new, |it| it.status.linked_sites.clone()),
-        is_leader_new: !is_switchover && facts.is_fast() && !facts.is_leader_settled(),
-        needs_election: !is_switchover && facts.leader_hosts_store_leader(),
-        backups: facts.backups(),
-        advice: facts.advice(is_switchover),
-        is_switchover,
-        awaits_repair: !is_switchover
-            && facts.is_fast()
-            && SilenceTimeout::awaits_repair(&facts.global, cluster),
-        sites: (sites.iter())
-            .map(|it| facts.site_line(it, &problems, is_lossless))
-            .collect(),
-        blocks_commits: standbys.as_ref().is_some_and(Vec::is_empty),
-        replay: match chosen {
-            Some(candidate) => facts.switchover_delay(candidate),
-            None => {
-                facts.failover_delay(&forecast.winners, standbys.as_deref().unwrap_or_default())
-            }
-        },
-        switchover_seconds: forecast
-            .winners
-            .first()
-            .map(|it| whole_seconds(facts.switchover_time(it, standbys.as_deref()))),
-        exceptions,
-        prospects: match forecast.winners.first() {
-            Some(candidate) if !is_switchover => facts.prospects(candidate),
-            _ => Vec::new(),
-        },
-        unlogged: facts
-            .leaders_profile()
-            .map(|it| it.unlogged.clone())
-            .unwrap_or_default(),
-        problems,
-        not_tested: facts.not_tested(&untested),
-        untested,
-        routers: distinct_routers(facts.members.values().flatten().flat_map(|it| &it.routers)),
-    };
-    facts.add_doubt(&mut report, &forecast, &hidden);
-    report
-}
-
 impl Facts<'_> {
-    /// Returns the members that could confirm the winner's commits, if it would need one. After a switchover, the former leader can.
-    fn needed_standbys(
-        &self,
-        forecast: &Forecast,
-        problems: &[Problem],
-        is_switchover: bool,
-    ) -> Option<Vec<&Member>> {
-        let cannot_write = |name: &MemberName| {
-            (problems.iter()).any(|it| it.is(ProblemKind::CannotWrite) && **name == *it.member)
-        };
-        let winner = forecast
-            .winners
-            .first()
-            .and_then(|it| self.cluster.member(it));
-        let site = winner.and_then(|it| it.data.site.as_deref());
-        let can_confirm = |it: &&Member| {
-            (is_switchover || !self.cluster.is_led_by(&it.name))
-                && forecast.winners.first() != Some(&it.name)
-                && self.is_running(it)
-                && !it.data.tags.nosync()
-                && (self.global.synchronous_cross_site).admits(site, it.data.site.as_deref())
-                && !cannot_write(&it.name)
-                && (self.cluster.is_led_by(&it.name) || !self.holds_replay(it))
-        };
-        (self.global.synchronous_mode_strict && self.is_synchronous())
-            .then(|| self.cluster.members.iter().filter(can_confirm).collect())
-    }
-
     fn profile(&self, name: &MemberName) -> Option<&Profile> {
         self.of(name)?.profile.as_ref()?.as_ref().ok()
     }
@@ -388,85 +277,6 @@ impl Facts<'_> {
     fn has_asynchronous_writers(&self) -> bool {
         self.leaders_profile()
             .is_some_and(|it| !it.unconfirmed_commits.is_empty())
-    }
-
-    fn failover(
-        &self,
-        forecast: &Forecast,
-        problems: &[Problem],
-        is_switchover: bool,
-        is_lossless: bool,
-    ) -> Failover {
-        let Self {
-            cluster, global, ..
-        } = self;
-        if let Some(operation) = LongOperation::pausing(cluster)
-            && (operation.kind == Kind::Restore || !is_switchover)
-        {
-            return Failover::Fails(operation.advice());
-        }
-        let Some(leader) = cluster.leader_name() else {
-            return Failover::Fails(
-                "the cluster has no leader; `primacy why` prints the reason".into(),
-            );
-        };
-        let state = self.of(leader).and_then(|it| it.status.known_state());
-        if let Some(state @ (State::Stopping | State::Restarting)) = state {
-            return Failover::Fails(format!(
-                "the leader {leader} is {state}, and still holds the leader lock"
-            ));
-        }
-        if global.pause && !is_switchover {
-            return Failover::Fails(
-                "the cluster is paused; `primacy resume` ends the pause".into(),
-            );
-        }
-        let Some(candidate) = forecast.winners.first() else {
-            return Failover::Fails(match forecast.losers.first().filter(|_| is_switchover) {
-                Some((name, reason)) => format!("{name} {}", reason.text),
-                None => "no member can take over".into(),
-            });
-        };
-        if is_switchover && self.of(leader).is_none() {
-            return Failover::Fails(format!("the leader {leader} does not respond"));
-        }
-        if is_switchover
-            && let Some(text) = hang_advice(cluster, Some(candidate))
-                .or_else(|| self.unfinished_recovery(candidate))
-                .or_else(|| self.missing_stream(candidate))
-        {
-            return Failover::Fails(text);
-        }
-        // Any of the winners may be the fastest. A member that could not follow another, or knows of a gap in the archive, can still lead.
-        let is_fatal = |problem: &&Problem| {
-            let concerns_winner = forecast.winners.iter().any(|it| **it == *problem.member)
-                && !problem.is(ProblemKind::CannotFollow)
-                && !problem.is(ProblemKind::ArchiveGap);
-            problem.severity == Severity::Critical
-                && (concerns_winner
-                    || problem.is(ProblemKind::StoreNoMajority)
-                    || problem.is(ProblemKind::StoreRefusesWrites))
-        };
-        if let Some(Problem { member, id, .. }) = problems.iter().find(is_fatal) {
-            return Failover::Fails(match *id == ProblemKind::StoreNoMajority.id() {
-                true => format!("the store would have no majority without {leader} [{id}]"),
-                false => format!("{member} has a critical problem [{id}]"),
-            });
-        }
-        let standbys = self.needed_standbys(forecast, problems, is_switchover);
-        let time = match is_switchover {
-            true => self.switchover_time(candidate, standbys.as_deref()),
-            false => {
-                let usual = self.failover_time(problems, false);
-                self.failover_delay(&forecast.winners, &standbys.unwrap_or_default())
-                    .map_or(usual, |it| it.prolong(usual))
-            }
-        };
-        Failover::Works {
-            candidate: candidate.clone(),
-            seconds: whole_seconds(time),
-            is_lossless,
-        }
     }
 
     fn failover_time(&self, problems: &[Problem], needs_lease: bool) -> Duration {

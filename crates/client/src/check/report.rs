@@ -18,7 +18,7 @@ use super::{Incident, causes, problem_lines, router_advice, router_line};
 use crate::escape;
 use crate::long_operation::LongOperation;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub incident: Option<Incident>,
     pub operation: Option<LongOperation>,
@@ -94,10 +94,7 @@ impl Backups {
             } => (format!("{} h", age.as_hours()), periods, results),
         };
         let tests = results.lines(periods.iter().map(|it| it.from..=it.to));
-        let periods = periods.iter().map(|it| {
-            let [from, to] = [it.from, it.to].map(|it| it.strftime("%F %T+00"));
-            format!("Restorable: {from} to {to} (timeline {})", it.timeline)
-        });
+        let periods = periods.iter().map(|it| format!("Restorable: {it}"));
         [format!("The last backup ended {age} ago.")]
             .into_iter()
             .chain(periods)
@@ -115,6 +112,12 @@ pub enum Failover {
         is_lossless: bool,
     },
     Fails(String),
+}
+
+impl Default for Failover {
+    fn default() -> Self {
+        Failover::Fails(String::new())
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -148,27 +151,7 @@ impl Report {
     pub fn new(failover: Failover) -> Self {
         Report {
             failover,
-            incident: None,
-            is_leader_new: false,
-            needs_election: false,
-            doubt: None,
-            operation: None,
-            is_switchover: false,
-            awaits_repair: false,
-            blocks_commits: false,
-            replay: None,
-            switchover_seconds: None,
-            exceptions: Vec::new(),
-            unlogged: Vec::new(),
-            sites: Vec::new(),
-            linked_sites: Vec::new(),
-            prospects: Vec::new(),
-            problems: Vec::new(),
-            untested: Vec::new(),
-            not_tested: Vec::new(),
-            routers: Vec::new(),
-            advice: Vec::new(),
-            backups: Backups::Unknown,
+            ..Report::default()
         }
     }
 
