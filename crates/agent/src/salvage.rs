@@ -1,4 +1,4 @@
-//! Has lost commits saved before a job erases diverged data, and records the result.
+//! Saves lost commits before a rewind or a clone erases them, and records the result.
 
 use std::sync::Arc;
 
@@ -117,7 +117,8 @@ impl Salvager {
             Some(fork) => self.earlier_promotion(fork).await,
             None => self.last_promotion(leader, self.promoted_at).await,
         };
-        // Such writers have seen their commits succeed. After a reboot, only the leader's catalogs show them.
+        // Asynchronous writers got success without waiting for a standby, so even a confirmed standby may lack their commits.
+        // After a reboot, only the leader's catalogs show them.
         let all_waited =
             !leader.data.has_asynchronous_writers && server.asynchronous_writers().is_empty();
         found.filter(|(promotion, _)| all_waited || *promotion != Promotion::Confirmed)

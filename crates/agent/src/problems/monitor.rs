@@ -589,7 +589,13 @@ struct Symptoms {
     own_problems: [Option<ProblemKind>; 2],
     site_problems: Vec<String>,
     key_versions: [Option<Version>; 2],
-    counts: [usize; 6],
+    members: usize,
+    retained_slots: usize,
+    failing_steps: usize,
+    changed_files: usize,
+    observed_slots: usize,
+    asynchronous_writers: usize,
+    /// Only a change of these matters, so they have no names.
     conditions: Vec<bool>,
 }
 
@@ -612,18 +618,12 @@ impl Symptoms {
                 view.and_then(|it| it.sync.version),
                 view.and_then(|it| Some(it.config.as_ref()?.version)),
             ],
-            counts: [
-                view.map_or(0, |it| it.members.len()),
-                view.map_or(0, |it| it.status.retain_slots.len()),
-                failures
-                    .steps
-                    .iter()
-                    .filter(|it| it.keeps_failing())
-                    .count(),
-                server.changed_files.len(),
-                cluster::observed_slots(status).len(),
-                super::subscriptions::asynchronous_writers(status).len(),
-            ],
+            members: view.map_or(0, |it| it.members.len()),
+            retained_slots: view.map_or(0, |it| it.status.retain_slots.len()),
+            failing_steps: (failures.steps.iter().filter(|it| it.keeps_failing())).count(),
+            changed_files: server.changed_files.len(),
+            observed_slots: cluster::observed_slots(status).len(),
+            asynchronous_writers: super::subscriptions::asynchronous_writers(status).len(),
             conditions: vec![
                 view.is_some(),
                 view.is_some_and(|it| it.leader.is_some()),

@@ -100,17 +100,17 @@ impl LeadershipEnd<'_> {
             .iter()
             .map(|it| &it.member)
             .filter(|it| *it != from);
-        let witness = to
+        let observer = to
             .filter(|to| self.after.iter().any(|it| it.member == **to))
             .or(others.next());
-        let without_store = self.store_outages(witness);
+        let without_store = self.store_outages(observer);
         // No lease expires while the store is down.
         let horizon = before_outages(self.lost, &without_store, SILENCE_MAX_AGE);
         self.before = &self.before[self
             .before
             .partition_point(|it| it.at < earlier(horizon, CAUSE_MAX_AGE))..];
 
-        let cause = self.cause(witness);
+        let cause = self.cause(observer);
         let outage = self.outage(to, cause.stop.is_some());
         let noticed = self
             .last(to, is!(Event::RefusingWal), self.lost)
@@ -139,7 +139,7 @@ impl LeadershipEnd<'_> {
             .filter(|_| promoted.is_none() || promoting.is_some());
         let commits = self.commits(to, cause.is_planned(), position);
         let first_sign = self
-            .first_sign(&cause, commits, witness, horizon, &without_store)
+            .first_sign(&cause, commits, observer, horizon, &without_store)
             .map_or(noticed, |it| it.min(noticed));
         let mut change = LeaderChange {
             from: Some(from.clone()),
@@ -154,7 +154,7 @@ impl LeadershipEnd<'_> {
             began_earlier: cause.stop.is_none()
                 && self
                     .last(
-                        witness,
+                        observer,
                         is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
                         self.lost,
                     )
@@ -204,11 +204,11 @@ impl LeadershipEnd<'_> {
         }
     }
 
-    fn cause(&self, witness: Option<&MemberName>) -> Cause<'_> {
+    fn cause(&self, observer: Option<&MemberName>) -> Cause<'_> {
         let from = self.from;
         let requested = self
             .last(
-                witness,
+                observer,
                 is!(Event::Requested { .. } | Event::RequestCleared),
                 self.lost,
             )
@@ -277,7 +277,7 @@ impl LeadershipEnd<'_> {
         &self,
         cause: &Cause<'_>,
         commits: Commits,
-        witness: Option<&MemberName>,
+        observer: Option<&MemberName>,
         horizon: Timestamp,
         without_store: &[(Timestamp, Timestamp)],
     ) -> Option<Timestamp> {
@@ -298,7 +298,7 @@ impl LeadershipEnd<'_> {
             .of(None)
             .filter(|it| is_deposed && is!(Event::RefusingWal)(it));
         let silent = self
-            .silent_since(witness, horizon)
+            .silent_since(observer, horizon)
             .or_else(|| {
                 refusing
                     .filter_map(|it| self.silent_since(Some(&it.member), horizon))
@@ -308,11 +308,11 @@ impl LeadershipEnd<'_> {
         let last_renewal =
             expired.map(|ttl| before_outages(earlier(self.lost, ttl), without_store, ttl / 2));
         // The leader's own stream has ended with its promotion.
-        let is_stream_relevant = !commits_until_stop && witness != Some(from);
+        let is_stream_relevant = !commits_until_stop && observer != Some(from);
         let lasting = [
             self.lasting(Some(from), &Event::ServerExited, &Event::ServerStarted),
             self.lasting(Some(from), &Event::CommitsWait, &Event::Writable),
-            self.lasting(witness, &Event::StreamEnded, &Event::StreamBegan)
+            self.lasting(observer, &Event::StreamEnded, &Event::StreamBegan)
                 .filter(|_| is_stream_relevant),
         ];
         let stopped = stop.map(|it| match it.event {
@@ -436,10 +436,10 @@ impl LeadershipEnd<'_> {
         since
     }
 
-    fn silent_since(&self, witness: Option<&MemberName>, horizon: Timestamp) -> Option<Timestamp> {
+    fn silent_since(&self, observer: Option<&MemberName>, horizon: Timestamp) -> Option<Timestamp> {
         let mut since = None;
         for record in self
-            .of(witness)
+            .of(observer)
             .filter(|it| (earlier(horizon, SILENCE_MAX_AGE)..=self.lost).contains(&it.at))
         {
             match &record.event {
@@ -453,9 +453,9 @@ impl LeadershipEnd<'_> {
         since
     }
 
-    fn store_outages(&self, witness: Option<&MemberName>) -> Vec<(Timestamp, Timestamp)> {
+    fn store_outages(&self, observer: Option<&MemberName>) -> Vec<(Timestamp, Timestamp)> {
         let mut outages: Vec<(Timestamp, Timestamp)> = Vec::new();
-        for record in self.of(witness) {
+        for record in self.of(observer) {
             match (
                 &record.event,
                 outages.last_mut().filter(|it| it.1 == Timestamp::MAX),

@@ -20,7 +20,7 @@ use primacy_model::{Cluster, SystemIdentifier};
 use self::comparison::compare_with_peers;
 use self::former_leader::primary_disqualification;
 use self::members::{in_sync, listed, race_members};
-use self::request::{drop_abandoned, drop_schedule, failover_after_winning, manual_failover};
+use self::request::{Race, drop_abandoned, drop_schedule, failover_after_winning, manual_failover};
 use self::state::RACE_INTERVAL;
 use crate::decision::{DemotionMode, Reason, Step, StoreStep};
 use crate::leader::demotion::demote;
@@ -192,9 +192,9 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
     if s.global.pause
         && !s.local.tags.nofailover()
         && let Some(request) = immediate
-        && let Some(answer) = manual_failover(s, cluster, request, why)?
+        && let race @ (Race::Wins | Race::Loses) = manual_failover(s, cluster, request, why)?
     {
-        return Ok(answer);
+        return Ok(race == Race::Wins);
     }
     let mut no = |rule: Rule, text: String| {
         why.record(rule, text);
@@ -254,7 +254,7 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
             return Ok(false);
         }
         // Only in a paused cluster does a request leave the decision to other rules.
-        return Ok(manual_failover(s, cluster, request, why)?.unwrap_or(false));
+        return Ok(manual_failover(s, cluster, request, why)? == Race::Wins);
     }
     if has_obstacle(s, cluster, Scope::WithoutRequest, why) {
         return Ok(false);

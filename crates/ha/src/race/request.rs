@@ -15,15 +15,29 @@ use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover::{self, handover};
 
-/// Returns whether this member wins under a request that no leader can carry out, or `None` if the other rules decide.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Race {
+    Wins,
+    Loses,
+    /// The other rules decide.
+    Undecided,
+}
+
+impl Race {
+    fn of(wins: bool) -> Self {
+        if wins { Race::Wins } else { Race::Loses }
+    }
+}
+
+/// Decides the race under a request that no leader can carry out.
 pub(super) fn manual_failover(
     s: &Situation<'_>,
     cluster: &Cluster,
     request: &FailoverRequest,
     why: &mut Reasons,
-) -> RuleResult<Option<bool>> {
+) -> RuleResult<Race> {
     if handover::awaits_former_leader(s, cluster, request, why) {
-        return Ok(Some(false));
+        return Ok(Race::Loses);
     }
     if let Some(candidate) = &request.candidate {
         if candidate == s.me() {
@@ -32,23 +46,23 @@ pub(super) fn manual_failover(
                     Rule::RaceNotSynchronous,
                     format!("a switchover, and I am not in /sync: {}", in_sync(cluster)),
                 );
-                return Ok(Some(false));
+                return Ok(Race::Loses);
             }
             why.record(Rule::SwitchoverChosen, "the request names me");
             if !needs_votes(s, cluster, request) {
-                return Ok(Some(true));
+                return Ok(Race::Wins);
             }
             // A voter may lack commits, because the leader may have died before it completed the switchover.
             let voters = race_members(s, cluster)
                 .into_iter()
                 .filter(|(name, _)| cluster.sync.has_member(name))
                 .collect();
-            return compare_with_peers(s, cluster, voters, false, None, why).map(Some);
+            return compare_with_peers(s, cluster, voters, false, None, why).map(Race::of);
         }
         let member = cluster.member(candidate);
         if s.global.pause {
             if member.is_none() && s.is_primary() {
-                return Ok(None);
+                return Ok(Race::Undecided);
             }
             if request.leader.as_ref() == Some(s.me()) && handover::is_unclaimed(s, request) {
                 why.record(
@@ -57,13 +71,13 @@ pub(super) fn manual_failover(
                         "paused, and {candidate} has not taken the lock that I released for it"
                     ),
                 );
-                return Ok(Some(true));
+                return Ok(Race::Wins);
             }
             why.record(
                 Rule::SwitchoverOtherChosen,
                 format!("paused, and an operator chose {candidate}"),
             );
-            return Ok(Some(false));
+            return Ok(Race::Loses);
         }
         if s.sync_is_active(cluster)
             && s.global.synchronous_mode == SynchronousMode::On
@@ -76,7 +90,7 @@ pub(super) fn manual_failover(
                     in_sync(cluster)
                 ),
             );
-            return Ok(Some(false));
+            return Ok(Race::Loses);
         }
         if let Some(url) = member.and_then(|member| member.data.api_url.clone()) {
             let Some(peers) = s.peers else {
@@ -108,7 +122,7 @@ pub(super) fn manual_failover(
                     Rule::SwitchoverOtherChosen,
                     format!("the request names {candidate}, and it can take over"),
                 );
-                return Ok(Some(false));
+                return Ok(Race::Loses);
             }
         }
         why.record(
@@ -120,7 +134,7 @@ pub(super) fn manual_failover(
             Rule::SwitchoverNoCandidate,
             "paused, and no candidate was chosen",
         );
-        return Ok(Some(false));
+        return Ok(Race::Loses);
     }
     if request.leader.as_ref() == Some(s.me()) {
         if !handover::is_unclaimed_by_all(s, request)
@@ -130,13 +144,13 @@ pub(super) fn manual_failover(
                 Rule::SwitchoverHandedOver,
                 "I released the lock for a switchover, and another member can take it",
             );
-            return Ok(Some(false));
+            return Ok(Race::Loses);
         }
         why.record(
             Rule::SwitchoverHandedOver,
             "I released the lock for a switchover, but no other member can take it",
         );
-        return Ok(Some(true));
+        return Ok(Race::Wins);
     }
     let sync_active = s.sync_is_active(cluster);
     // The former leader leaves the lock to any member that has its WAL, and to no other.
@@ -150,7 +164,7 @@ pub(super) fn manual_failover(
         .collect();
     // The leader may have died before it sent its WAL, and a switchover does not accept that loss.
     let check_lag = request.is_switchover();
-    compare_with_peers(s, cluster, candidates, check_lag, None, why).map(Some)
+    compare_with_peers(s, cluster, candidates, check_lag, None, why).map(Race::of)
 }
 
 /// Returns whether even the chosen candidate needs a quorum. If a switchover is not due yet or its leader died, nothing has verified that

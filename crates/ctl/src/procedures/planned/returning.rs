@@ -21,6 +21,13 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time for which no member reaches a new state or position, and none is being rewound or copied.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// How the wait for a demoted site has ended. The texts are for the operator.
+enum Following {
+    Yes,
+    NeedsCopy(String),
+    Stalled(String),
+}
+
 /// Returns what the leader knows about the linked sites.
 pub(crate) async fn reports(remote: &Remote, leader: &Member) -> Vec<SiteReport> {
     let answer = remote.get(leader, "patroni", REQUEST_TIMEOUT).await.ok();
@@ -111,7 +118,7 @@ pub(crate) async fn wait(
         let waiting = not_following(&cluster);
         require!(!cluster.members.is_empty(), "{scope} has no members");
         if waiting.is_empty() {
-            return Ok(Ok(()));
+            return Ok(Following::Yes);
         }
         let names = waiting.iter().map(|it| &it.name).join(" ");
         let offer = format!("For a new copy, run `primacy reinit {scope} {names}`");
@@ -123,7 +130,7 @@ pub(crate) async fn wait(
                 .any(|it| it.is(ProblemKind::NeedsCopy))
         };
         if waiting.iter().all(needs_copy) {
-            return Ok(Err(format!(
+            return Ok(Following::NeedsCopy(format!(
                 "{scope} is read-only now, and cannot be rewound to the history of {site}. {offer}"
             )));
         }
@@ -152,12 +159,15 @@ pub(crate) async fn wait(
             .flat_map(|it| &it.data.problems)
             .map(|it| format!("{it}\n"))
             .join("");
-        Ok(Err(format!(
+        Ok(Following::Stalled(format!(
             "{scope} is configured as a standby cluster, but {obstacle}. The agents keep trying.\n{problems}{site} may have removed the WAL \
              that they need. {offer}"
         )))
     });
-    ended.await?
+    match ended.await? {
+        Following::Yes => Ok(()),
+        Following::NeedsCopy(advice) | Following::Stalled(advice) => Err(advice),
+    }
 }
 
 fn not_following(cluster: &Cluster) -> Vec<&Member> {
