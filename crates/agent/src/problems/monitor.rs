@@ -539,16 +539,14 @@ impl Monitor {
                 Severity::Acknowledged => tracing::info!("acknowledged: {problem}"),
             },
         }
-        let text = match change {
-            Change::Started(problem) => format!("{}: {problem}", problem.severity),
-            Change::Ended(problem) => format!("problem ended [{}]", problem.id),
+        let has_ended = matches!(change, Change::Ended(_));
+        let (text, id) = match change {
+            Change::Started(it) => (format!("{}: {it}", it.severity), Some(it.id)),
+            Change::Ended(it) => (format!("problem ended [{}]", it.id), Some(it.id)),
             Change::Lasts(_) => return,
         };
-        self.journal.keep_event(
-            &status.name,
-            text,
-            Some(primacy_model::JournalEvent::Problem),
-        );
+        let event = primacy_model::JournalEvent::Problem { id, has_ended };
+        self.journal.keep_event(&status.name, text, Some(event));
     }
 }
 

@@ -148,7 +148,7 @@ fn omits_leader(record: &JournalRecord) -> bool {
             record.event,
             Some(
                 JournalEvent::AgentStarted
-                    | JournalEvent::Problem
+                    | JournalEvent::Problem { .. }
                     | JournalEvent::ClockJumped { .. }
             )
         )

@@ -86,10 +86,7 @@ fn each_cause_has_its_sentence() {
 
 #[test]
 fn a_planned_outage_includes_the_hold_of_the_routers() {
-    for (between, began) in [
-        (JournalEvent::Problem, 5),
-        (JournalEvent::StopPostponed, 10),
-    ] {
+    for (between, began) in [(PROBLEM, 5), (JournalEvent::StopPostponed, 10)] {
         let held = SignedDuration::from_secs(3);
         let events = [
             (0, JournalEvent::Writable),
@@ -112,8 +109,8 @@ fn a_planned_outage_includes_the_hold_of_the_routers() {
 #[test]
 fn an_end_that_the_agent_saw_late_is_an_estimate() {
     for (between, writable, is_estimate) in [
-        (JournalEvent::Problem, 9700, false),
-        (JournalEvent::Problem, 12000, true),
+        (PROBLEM, 9700, false),
+        (PROBLEM, 12000, true),
         (JournalEvent::CommitsWait, 12000, false),
     ] {
         let promoting = JournalEvent::Promoting {
@@ -343,6 +340,11 @@ fn explain_takeover(lines: &[&str], replayed: i64) -> (Vec<LeaderChange>, [Strin
     explain(&[lines, &takeover].concat())
 }
 
+/// As releases before 0.7.0 write it.
+const PROBLEM: JournalEvent = JournalEvent::Problem {
+    id: None,
+    has_ended: false,
+};
 const SWITCHOVER: &str = r#"20000|a|a|stopping|"is_switchover":true"#;
 const CLOSED: &str = r#"20100|a|a|unwritable|"is_planned":true"#;
 const CUT: &str = "5000|b|a|stream-ended";
@@ -374,7 +376,7 @@ fn an_outage_is_confirmed_by_the_last_commit_or_is_an_estimate() {
 #[test]
 fn an_outage_after_failing_writes_is_a_lower_limit() {
     let problem = |member: &str, text: String| {
-        let mut record = with_event(0, member, "a", JournalEvent::Problem);
+        let mut record = with_event(0, member, "a", PROBLEM);
         record.text = text;
         record
     };

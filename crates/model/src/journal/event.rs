@@ -14,8 +14,13 @@ pub enum JournalEvent {
     ClockJumped {
         by: SignedDuration,
     },
-    /// A problem has begun or ended.
-    Problem,
+    /// A problem has begun or ended. Releases before 0.7.0 write no fields.
+    Problem {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        id: Option<String>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_ended: bool,
+    },
     /// An operator has requested a switchover or a failover.
     Requested {
         scheduled_at: Option<Timestamp>,
@@ -88,12 +93,16 @@ pub enum JournalEvent {
 
 impl JournalRecord {
     /// Returns whether a problem of this kind begins or ends with the entry, and `None` for other entries.
-    ///
-    /// The event has no fields, so this reads two parts of the text that must not change: the id at its end, and "problem ended".
     pub fn begins_problem(&self, kind: ProblemKind) -> Option<bool> {
-        let is_about = self.event == Some(JournalEvent::Problem)
-            && self.text.ends_with(&format!("[{}]", kind.id()));
-        is_about.then(|| !self.text.starts_with("problem ended "))
+        match self.event.as_ref()? {
+            JournalEvent::Problem {
+                id: Some(id),
+                has_ended,
+            } => (id == kind.id()).then_some(!has_ended),
+            JournalEvent::Problem { .. } => (self.text.ends_with(&format!("[{}]", kind.id())))
+                .then(|| !self.text.starts_with("problem ended ")),
+            _ => None,
+        }
     }
 
     /// Adds the event to an entry of a release before 0.3.0. These texts are those of the released agents, and never change.
@@ -131,7 +140,10 @@ impl JournalRecord {
             JournalKind::Step if step.starts_with("refuse WAL") => Event::RefusingWal,
             JournalKind::Step | JournalKind::Wait => return,
             _ if begins(&["the agent begins"]) => Event::AgentStarted,
-            _ if begins(&["warning: ", "critical: ", "problem ended "]) => Event::Problem,
+            _ if begins(&["warning: ", "critical: ", "problem ended "]) => Event::Problem {
+                id: None,
+                has_ended: false,
+            },
             _ if begins(&["PostgreSQL runs as"]) => Event::ServerStarted,
             _ if begins(&["PostgreSQL's process"]) && text.ends_with(" is gone") => {
                 Event::ServerExited
