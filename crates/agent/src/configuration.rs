@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::unlisted::ParameterTrial;
+use crate::parameter_trial::ParameterTrial;
 use crate::{pending_restarts, settings};
 
 /// The sources of the configuration, and its current values.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::clock::{self, within};
 use crate::published::StatusSnapshot;
-use crate::silent_standbys::QUERY_TIMEOUT;
+use crate::seal::silent_standbys::QUERY_TIMEOUT;
 use crate::upstream::conninfo;
 
 /// Time between two rounds while there is a problem, so that its end appears soon.

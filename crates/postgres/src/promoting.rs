@@ -14,7 +14,8 @@ use primacy_model::PostmasterIdentity;
 use tokio::time::Instant;
 
 use crate::config::files;
-use crate::{Error, Server};
+use crate::process::command::Run;
+use crate::{Error, OperationLimit, Server};
 
 /// Returns whether the marker records a promotion request for this postmaster.
 pub(crate) fn is_marked(data_dir: &Path, postmaster: PostmasterIdentity) -> bool {
@@ -34,6 +35,20 @@ fn text(postmaster: PostmasterIdentity) -> String {
 }
 
 impl Server {
+    /// Requests a promotion without waiting for it. Observations report the request until the server is a primary.
+    pub async fn promote(&self, deadline: Instant) -> Result<(), Error> {
+        self.restore_standby_signal(deadline).await?;
+        self.mark_promoting(deadline).await?;
+        let settings = self.settings();
+        Run::new(settings.binary("pg_ctl"))
+            .args(["promote", "-W", "-s", "-D"])
+            .arg(&settings.data_dir)
+            .c_locale()
+            .success(&OperationLimit::deadline(deadline))
+            .await?;
+        Ok(())
+    }
+
     /// Records the promotion request. The marker must survive the agent but not a reboot, so it is not synced.
     pub(crate) async fn mark_promoting(&self, deadline: Instant) -> Result<(), Error> {
         let postmaster = self.running(deadline).await?;

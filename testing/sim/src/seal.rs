@@ -1,4 +1,4 @@
-//! What the members do about a silent leader (`seal_requests.rs` and `steps.rs` of the agent).
+//! What the members do about a silent leader (`seal/requests.rs` and `steps.rs` of the agent).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -63,10 +63,10 @@ use crate::journal::Journal;
 use crate::logging::LogQueue;
 use crate::problems::CheckRequest;
 use crate::published::StatusSnapshot;
-use crate::pulse::SharedContact;
 use crate::request::Request;
 use crate::routers::Routers;
-use crate::silent_standbys::SharedStandbys;
+use crate::seal::pulse::SharedContact;
+use crate::seal::silent_standbys::SharedStandbys;
 use crate::upgrade::Upgrader;
 
 pub(crate) use self::server::test_certificates;

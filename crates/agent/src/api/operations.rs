@@ -15,7 +15,7 @@ use super::{Api, body};
 use crate::citus::news;
 use crate::failsafe;
 use crate::request::Request;
-use crate::seal_requests;
+use crate::seal;
 
 /// Maximum time to look for a program. If the disk hangs, the request continues without the result.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,10 +65,10 @@ impl Api {
 
     /// Another synchronous standby asks this one to refuse the leader's WAL.
     pub(super) async fn seal(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
-        let request = seal_requests::read_request(&body)
+        let request = seal::requests::read_request(&body)
             .ok_or_else(|| Answer::Dropped("leader or sync is missing".into()))?;
         match self.ask(|reply| Request::Seal { request, reply }).await? {
-            Ok(report) => Ok(Answer::json(200, seal_requests::report_document(&report))),
+            Ok(report) => Ok(Answer::json(200, seal::requests::report_document(&report))),
             Err(reason) => Err(Answer::text(409, reason)),
         }
     }

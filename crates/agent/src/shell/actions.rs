@@ -29,7 +29,7 @@ use crate::salvage::Salvager;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
 use crate::watchdog::{self};
-use crate::{clock, failsafe, overload, seal_requests, slots, upgrade};
+use crate::{clock, failsafe, overload, seal, slots, upgrade};
 
 /// The number of journal entries that reach back beyond the start of a switchover.
 const SWITCHOVER_ENTRIES: usize = 200;
@@ -63,13 +63,15 @@ impl Shell {
             Action::AskPulses { members } => {
                 let client = self.peers.clone();
                 self.report(async move {
-                    Event::PulsesAnswered(seal_requests::ask_pulses(&client, members).await)
+                    Event::PulsesAnswered(seal::requests::ask_pulses(&client, members).await)
                 });
             }
             Action::AskSeals { request, members } => {
                 let client = self.peers.clone();
                 self.report(async move {
-                    Event::SealsAnswered(seal_requests::ask_seals(&client, members, &request).await)
+                    Event::SealsAnswered(
+                        seal::requests::ask_seals(&client, members, &request).await,
+                    )
                 });
             }
             Action::AnswerSeal { id, answer } => {

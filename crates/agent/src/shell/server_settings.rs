@@ -12,7 +12,7 @@ use primacy_model::{Process, Role, chain};
 use super::{Reread, SYNCHRONOUS_STANDBY_NAMES, Shell};
 use crate::configuration::{apply_deadline, apply_to_running, cache, restore_agent_access};
 use crate::failing_steps::{Attempt, StepKind};
-use crate::unlisted::ParameterTrial;
+use crate::parameter_trial::ParameterTrial;
 use crate::upgrade::FoundPrograms;
 use crate::{reconfigure, settings};
 

@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::Shell;
 use crate::published::StatusSnapshot;
-use crate::{clock, other_sites, pulse, silent_standbys};
+use crate::seal::{pulse, silent_standbys};
+use crate::{clock, other_sites};
 
 impl Shell {
     pub(super) fn publish(&mut self) {

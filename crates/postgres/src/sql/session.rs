@@ -261,20 +261,6 @@ impl Server {
         Connection::open_with(target, superuser, application_name, options, deadline).await
     }
 
-    /// Requests a promotion without waiting for it. Observations report the request until the server is a primary.
-    pub async fn promote(&self, deadline: Instant) -> Result<(), Error> {
-        self.restore_standby_signal(deadline).await?;
-        self.mark_promoting(deadline).await?;
-        let settings = self.settings();
-        Run::new(settings.binary("pg_ctl"))
-            .args(["promote", "-W", "-s", "-D"])
-            .arg(&settings.data_dir)
-            .c_locale()
-            .success(&OperationLimit::deadline(deadline))
-            .await?;
-        Ok(())
-    }
-
     /// Signals the postmaster to reload its configuration files.
     pub async fn reload(&self, deadline: Instant) -> Result<(), Error> {
         self.wake(deadline).await?;

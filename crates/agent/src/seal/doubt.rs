@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::clock;
 use crate::peers::route;
 use crate::published::StatusSnapshot;
-use crate::silent_standbys::QUERY_TIMEOUT;
+use crate::seal::silent_standbys::QUERY_TIMEOUT;
 
 /// Maximum time that a health check waits for the end of a new doubt. Load balancers give up after a second or more.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -173,5 +173,5 @@ impl Verifier {
 fn pulse_of_standby(name: &MemberName, body: &[u8]) -> Option<Pulse> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let is_standby = value["name"] == name.as_str() && value["timeline"].is_null();
-    crate::seal_requests::read_pulse(body).filter(|_| is_standby)
+    crate::seal::requests::read_pulse(body).filter(|_| is_standby)
 }

@@ -13,9 +13,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clock;
-use crate::doubt::SharedDoubt;
 use crate::peers::responds;
 use crate::published::StatusSnapshot;
+use crate::seal::doubt::SharedDoubt;
 
 /// Time between two signals to a walsender that is still listed. Commits wait meanwhile.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(10);
