@@ -1,6 +1,7 @@
 # Each target installs its own prerequisites, except Rust.
 
 CARGO := scripts/cargo.sh
+AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo)
 EXECUTABLES := $(or $(CARGO_TARGET_DIR),target)/debug
 # With single packages, cargo would select other features, and build everything again.
 NEXTEST := $(CARGO) nextest run --workspace --locked
@@ -89,33 +90,33 @@ test test-full test-long test-promises test-upgrade test-release:
 # See docs/develop/testing.md. With EXECUTABLE, nothing is built.
 test-patroni: $(if $(EXECUTABLE),,build)
 	@scripts/setup.sh tests $(if $(filter zookeeper exhibitor,$(STORE)),zookeeper)
-	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
+	@$(AS_ROOT) env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
 	    scripts/alone.sh scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
 
 # Builds as the calling user, and tests as root. With PACKAGE, nothing is built. DEBIAN=13 chooses the release of the hosts.
 test-deb:
 	@scripts/setup.sh tests deb debootstrap
-	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
-	    for test in deb deb-replace deb-reboot deb-late; do $$as_root env DEBIAN=$(DEBIAN) scripts/test-$$test.sh "$$package"; done
+	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; \
+	    for test in deb deb-replace deb-reboot deb-late; do $(AS_ROOT) env DEBIAN=$(DEBIAN) scripts/test-$$test.sh "$$package"; done
 
 test-ansible:
 	@scripts/setup.sh tests deb debootstrap ansible
-	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
-	    $$as_root env DEBIAN=$(DEBIAN) scripts/test-ansible.sh "$$package"
+	@set -e; package=$${PACKAGE:-$$(scripts/deb.sh)}; \
+	    $(AS_ROOT) env DEBIAN=$(DEBIAN) scripts/test-ansible.sh "$$package"
 
 test-dist:
 	@scripts/setup.sh deb rpm debootstrap test-dist
-	@set -e; files=$$(scripts/dist.sh); as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root scripts/test-dist.sh "$$files"
+	@set -e; files=$$(scripts/dist.sh); $(AS_ROOT) scripts/test-dist.sh "$$files"
 
 test-container:
 	@scripts/setup.sh tests deb containers debootstrap
 	$(CARGO) fetch --locked
-	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; PATH="$$PATH:$$HOME/.cargo/bin"; \
-	    $$as_root env DEBIAN=$(DEBIAN) PACKAGE="$(PACKAGE)" \
+	@PATH="$$PATH:$$HOME/.cargo/bin"; \
+	    $(AS_ROOT) env DEBIAN=$(DEBIAN) PACKAGE="$(PACKAGE)" \
 	    scripts/test-container.sh "$$(rustc --print sysroot)" "$${CARGO_HOME:-$$HOME/.cargo}/registry"
 
 test-kubernetes: setup build
-	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; $$as_root env PATH="$$PATH" scripts/test-kubernetes.sh "$(EXECUTABLES)/primacy"
+	@$(AS_ROOT) env PATH="$$PATH" scripts/test-kubernetes.sh "$(EXECUTABLES)/primacy"
 
 test-docs: setup
 	$(CARGO) test --workspace --locked --doc
@@ -149,14 +150,12 @@ chaos:
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --locked --workspace --bin primacy --bin primacy-chaos --examples
-	@as_root=; [ "$$(id -u)" = 0 ] || as_root="sudo --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN"; \
-	    exec $$as_root scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
+	@exec $(AS_ROOT:%=% --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN) scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
 
 # Takes an hour. With EXECUTABLE, nothing is built.
 soak: $(if $(EXECUTABLE),,build)
 	@scripts/setup.sh tests root pgbackrest
-	@as_root=; [ "$$(id -u)" = 0 ] || as_root=sudo; \
-	    $$as_root scripts/alone.sh scripts/manual.py --executable "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" tests/manual/soak.md
+	@$(AS_ROOT) scripts/alone.sh scripts/manual.py --executable "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" tests/manual/soak.md
 
 # Fuzzes every parser of external input, with EXECUTIONS inputs per target, for at most FUZZ_SECONDS (docs/develop/testing.md).
 EXECUTIONS ?= 1000000
