@@ -23,6 +23,8 @@ pub struct Report {
     pub incident: Option<Incident>,
     pub operation: Option<LongOperation>,
     pub failover: Failover,
+    /// A critical problem of the successor that does not prevent its promotion. Procedures choose no such member by themselves.
+    pub drawback: Option<String>,
     /// The leader is too new for a fast failover.
     pub is_leader_new: bool,
     /// The store would lose its leader too. Its timeouts are unknown, so the forecast omits that time.
@@ -294,8 +296,10 @@ impl Report {
                     }
                     false => "",
                 };
+                let but = self.drawback.as_ref().map(|it| format!(", but {it}"));
+                let but = but.unwrap_or_default();
                 format!(
-                    "A {change} would work now: {candidate} would take over within about {seconds} s, {loss}.{wait}{router}{caveat}"
+                    "A {change} would work now{but}: {candidate} would take over within about {seconds} s, {loss}.{wait}{router}{caveat}"
                 )
             }
         }
@@ -393,7 +397,7 @@ impl Report {
                 json!({
                     "works": true, "candidate": candidate, "seconds": seconds, "lossless": is_lossless,
                     "exceptions": self.exceptions, "unlogged": self.unlogged, "commits_wait": self.blocks_commits,
-                    "switchover_seconds": self.switchover_seconds,
+                    "switchover_seconds": self.switchover_seconds, "drawback": self.drawback,
                     "replay_seconds": self.replay.as_ref().map_or(0, |it| whole_seconds(it.replay.time())),
                 })
             }

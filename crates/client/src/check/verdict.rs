@@ -11,6 +11,18 @@ use super::{Facts, Failover, Report, causes, distinct_routers};
 use crate::long_operation::{Kind, LongOperation};
 use crate::operations::switchover::hang_advice;
 
+/// The critical problems with which a member would not take the leader lock, finish its promotion, or commit afterwards.
+const FATAL: [ProblemKind; 7] = [
+    ProblemKind::StoreUnreachable,
+    ProblemKind::PrePromote,
+    ProblemKind::MissingFile,
+    ProblemKind::Hang,
+    ProblemKind::CannotWrite,
+    ProblemKind::NewerCopy,
+    ProblemKind::UpgradeBlocked,
+];
+/// The critical problems that a change of leader does not make worse.
+const UNRELATED: [ProblemKind; 2] = [ProblemKind::CannotFollow, ProblemKind::ArchiveGap];
 const NO_CANDIDATE: &str = "no member can take over";
 
 /// Judges the loss of the leader's host, or a switchover to `chosen`.
@@ -35,7 +47,8 @@ fn judge_leader_loss(facts: &Facts<'_>, forecast: &Forecast, hidden: &[&MemberNa
     let of_loss = facts.failover_problems(forecast, hidden);
     let problems = facts.all_problems(of_sites.collect(), of_loss, forecast, hidden);
     let exceptions = facts.keeps_commits().then(|| facts.exceptions(forecast));
-    let is_lossless = exceptions.as_ref().is_some_and(Vec::is_empty);
+    let is_lossless =
+        exceptions.as_ref().is_some_and(Vec::is_empty) && !has_other_data(forecast, &problems);
     let standbys = facts.needed_standbys(forecast, &problems, false);
     let replay = facts.failover_delay(&forecast.winners, standbys.as_deref().unwrap_or_default());
     let usual = facts.failover_time(&problems, false);
@@ -71,7 +84,8 @@ fn judge_candidate(
     candidate: &MemberName,
 ) -> Report {
     let problems = facts.all_problems(Vec::new(), Vec::new(), forecast, hidden);
-    let is_lossless = facts.is_switchover_lossless(candidate) || facts.keeps_commits();
+    let is_lossless = (facts.is_switchover_lossless(candidate) || facts.keeps_commits())
+        && !has_other_data(forecast, &problems);
     let standbys = facts.needed_standbys(forecast, &problems, true);
     let time = facts.switchover_time(candidate, standbys.as_deref());
     let successor = facts.successor_in_switchover(forecast, &problems);
@@ -109,7 +123,11 @@ impl Facts<'_> {
             self.cluster.leader_name().and_then(|it| self.of(it)),
             self.untested(),
         );
+        let drawback = of_winners(forecast, &problems)
+            .find(|it| !is_any(it, &UNRELATED))
+            .map(named);
         Report {
+            drawback,
             incident: self.incident(),
             operation: LongOperation::of(self.cluster, self.now),
             linked_sites: leader.map_or_else(Vec::new, |it| it.status.linked_sites.clone()),
@@ -238,21 +256,40 @@ impl Facts<'_> {
     }
 }
 
-/// Returns the problem that would prevent the promotion. Any of the winners may be the fastest.
+/// Returns the critical problems of the members that could be promoted. Any of the winners may be the fastest.
+fn of_winners<'a>(
+    forecast: &Forecast,
+    problems: &'a [Problem],
+) -> impl Iterator<Item = &'a Problem> {
+    let is_winner = |name: &str| forecast.winners.iter().any(|it| *it == *name);
+    (problems.iter()).filter(move |it| it.severity == Severity::Critical && is_winner(&it.member))
+}
+
+/// Returns the problem that would prevent the promotion.
 fn fatal_problem(leader: &MemberName, forecast: &Forecast, problems: &[Problem]) -> Option<String> {
-    // A member that could not follow another, or knows of a gap in the archive, can still lead.
-    let is_fatal = |problem: &&Problem| {
-        let concerns_winner = forecast.winners.iter().any(|it| **it == *problem.member)
-            && !problem.is(ProblemKind::CannotFollow)
-            && !problem.is(ProblemKind::ArchiveGap);
-        problem.severity == Severity::Critical
-            && (concerns_winner
-                || problem.is(ProblemKind::StoreNoMajority)
-                || problem.is(ProblemKind::StoreRefusesWrites))
-    };
-    let Problem { member, id, .. } = problems.iter().find(is_fatal)?;
-    Some(match *id == ProblemKind::StoreNoMajority.id() {
-        true => format!("the store would have no majority without {leader} [{id}]"),
-        false => format!("{member} has a critical problem [{id}]"),
-    })
+    let of_store =
+        |kind| (problems.iter()).find(|it| it.is(kind) && it.severity == Severity::Critical);
+    if let Some(Problem { id, .. }) = of_store(ProblemKind::StoreNoMajority) {
+        return Some(format!(
+            "the store would have no majority without {leader} [{id}]"
+        ));
+    }
+    let of_member = of_winners(forecast, problems).find(|it| is_any(it, &FATAL));
+    of_store(ProblemKind::StoreRefusesWrites)
+        .or(of_member)
+        .map(named)
+}
+
+/// Returns whether a possible successor is missing commits that no position shows.
+fn has_other_data(forecast: &Forecast, problems: &[Problem]) -> bool {
+    let kinds = [ProblemKind::OtherHistory, ProblemKind::OtherSystem];
+    of_winners(forecast, problems).any(|it| is_any(it, &kinds))
+}
+
+fn is_any(problem: &Problem, kinds: &[ProblemKind]) -> bool {
+    kinds.iter().any(|it| problem.is(*it))
+}
+
+fn named(problem: &Problem) -> String {
+    format!("{} has a critical problem [{}]", problem.member, problem.id)
 }

@@ -249,7 +249,8 @@ impl Rehearsal<'_> {
             }
             let check = examine(self.remote, self.target, &cluster, Some(original)).await;
             match &check.failover {
-                Failover::Works { .. } => check.require_downtime(self.options.max_downtime),
+                Failover::Works { .. } => (check.drawback.clone())
+                    .map_or_else(|| check.require_downtime(self.options.max_downtime), Err),
                 Failover::Fails(reason) => {
                     Err(format!("a return to {original} would fail: {reason}"))
                 }

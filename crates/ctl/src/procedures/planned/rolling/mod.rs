@@ -256,12 +256,18 @@ async fn choose_candidate(
     });
     for candidate in candidates {
         let report = judge(&facts, Some(&candidate.name));
-        match (report.require_downtime(limit), report.failover) {
-            (_, Failover::Fails(reason)) | (Err(reason), _) => obstacle = reason,
+        match (
+            report.require_downtime(limit),
+            report.failover,
+            report.drawback,
+        ) {
+            (_, Failover::Fails(reason), _) | (Err(reason), ..) | (.., Some(reason)) => {
+                obstacle = reason
+            }
             _ => return Ok(candidate.clone()),
         }
     }
-    Err(format!("a switchover would fail: {obstacle}"))
+    Err(format!("no member is ready for a switchover: {obstacle}"))
 }
 
 fn with_pending_restart(snapshot: &Snapshot) -> impl Iterator<Item = &MemberName> {
