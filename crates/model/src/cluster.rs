@@ -110,7 +110,9 @@ impl Cluster {
     /// Returns the problems that the members publish, the most urgent first.
     pub fn problems(&self) -> Vec<Problem> {
         let reports = self.members.iter().flat_map(|it| &it.data.problems);
-        self.triage(reports.cloned().collect())
+        // A member key may be older than the leader key.
+        let is_current = |it: &&Problem| self.is_unlocked() || !it.is(crate::ProblemKind::NoLeader);
+        self.triage(reports.filter(is_current).cloned().collect())
     }
 
     /// Returns the slot names of the members whose keys are gone. The leader lists them for `member_slots_ttl`.

@@ -222,7 +222,8 @@ impl Backups {
             None => report(
                 ProblemKind::BackupMissing,
                 scope,
-                "there is no backup of the present data".into(),
+                "no backup has been taken since the cluster was created, restored, or upgraded"
+                    .into(),
             ),
             Some(last) => {
                 if last.is_damaged {

@@ -17,6 +17,7 @@ use crate::long_operation::LongOperation;
 use crate::operations::pause::rekeyed_leader;
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
+const FAILING_OVER: &str = "a failover is in progress";
 const REPAIR_ROUTER: &str =
     "Check the router's password, the firewall, `pg_hba`, and `max_connections`.";
 
@@ -106,6 +107,20 @@ impl Incident {
             writes,
             happening: happening.into(),
             remedy,
+        }
+    }
+
+    fn no_takeover() -> Self {
+        let remedy = "`primacy why` prints what each member waits for.";
+        Incident::new(Writes::Stopped, "no member has taken over", remedy)
+    }
+
+    /// Adapts the line to the problems that are printed below it, which may be newer than the member keys.
+    pub(super) fn agreeing_with(self, problems: &[Problem]) -> Self {
+        let is_lasting = problems.iter().any(|it| it.is(ProblemKind::NoLeader));
+        match is_lasting && self.happening == FAILING_OVER && self.writes == Writes::Stopped {
+            true => Incident::no_takeover(),
+            false => self,
         }
     }
 
@@ -208,12 +223,8 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 ))
             }
             None if global.pause => stopped("no member leads"),
-            None if is_lasting => Some(Incident::new(
-                Writes::Stopped,
-                "no member has taken over",
-                "`primacy why` prints what each member waits for.",
-            )),
-            None => stopped("a failover is in progress"),
+            None if is_lasting => Some(Incident::no_takeover()),
+            None => stopped(FAILING_OVER),
         };
     };
     let Some(document) = documents.get(leader)? else {

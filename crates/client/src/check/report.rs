@@ -172,6 +172,7 @@ impl Report {
         {
             self.problems = Problem::distinct([withheld, self.problems].concat());
         }
+        self.incident = self.incident.map(|it| it.agreeing_with(&self.problems));
         self
     }
 

@@ -221,7 +221,7 @@ kinds! {
         => "Find the server that wrote that timeline: the files may be the only copy of its commits. If it was a test, move them out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
 
     BackupMissing "backup.missing" Warning:
-        "`backup.daily` is set, and the repository has no backup of the present data, as after a major upgrade or a restore."
+        "`backup.daily` is set, but no backup has been taken since the cluster was created, restored, or upgraded to a new major version."
         => "Run `primacy backup run` on the leader's host, or wait for the timer.";
     BackupOld "backup.old" Warning:
         "The last backup ended more than 36 hours ago."
