@@ -74,6 +74,13 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
         let mut text = "the cluster has no leader. `primacy why` prints the reason".to_owned();
         if let Some(advice) = &status.advice {
             text = format!("{text}. {}", advice.text(scope));
+        } else if let Some(advice) = primacy_ha::Advice::of(cluster, &status.global) {
+            text = format!(
+                "{text}. The DCS knows of no earlier leader, so first check that `scope`, `namespace`, and the DCS's hosts are right: \
+                 otherwise a failover creates a second primary. Then start the agent of the last primary, and wait for `ttl`. Only if \
+                 that server has failed for good: {}",
+                advice.text(scope)
+            );
         }
         report(ProblemKind::NoLeader, scope, text);
     }
