@@ -65,6 +65,10 @@ struct Cause<'a> {
     is_interrupted: bool,
     /// A standby took the lock from a silent leader.
     is_deposed: bool,
+    /// The leader key vanished while the leader was running and could reach the store.
+    is_removed: bool,
+    /// The leader's agent found PostgreSQL stopped when it started, and then released the lock.
+    was_found_stopped: bool,
 }
 
 impl Cause<'_> {
@@ -85,6 +89,7 @@ impl Cause<'_> {
                 Some((_, cause)) => format!("{from} {cause}"),
                 None => format!("{from} stepped down ({})", stop.text),
             },
+            None if self.is_removed => format!("the leader key of {from} was removed from the DCS"),
             None if self.expired.is_some() => format!("the lease of {from} expired"),
             None => format!("{from} stopped or could not be reached"),
         }
@@ -151,17 +156,19 @@ impl LeadershipEnd<'_> {
             promoted,
             writable,
             outage,
-            began_earlier: cause.stop.is_none()
-                && self
-                    .last(
-                        observer,
-                        is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
-                        self.lost,
-                    )
-                    .is_some_and(|it| {
-                        is!(Event::AgentStarted)(it)
-                            && it.at >= earlier(first_sign, SILENCE_MAX_AGE)
-                    }),
+            began_earlier: cause.was_found_stopped
+                || cause.stop.is_none()
+                    && !cause.is_removed
+                    && self
+                        .last(
+                            observer,
+                            is!(Event::AgentStarted | Event::StreamBegan | Event::Writable),
+                            self.lost,
+                        )
+                        .is_some_and(|it| {
+                            is!(Event::AgentStarted)(it)
+                                && it.at >= earlier(first_sign, SILENCE_MAX_AGE)
+                        }),
             is_blocked: promoting.is_some() && writable.is_none(),
             repaired: self
                 .first(Some(from), is!(Event::StreamBegan))
@@ -242,8 +249,21 @@ impl LeadershipEnd<'_> {
             .find(|it| Some(it.at) > started.max(undone) && is_stop(it))
             .or(own(is_stop).filter(|it| Some(it.at) > undone))
             .or(releasing);
+        let state = self.last(
+            Some(from),
+            is!(Event::AgentStarted | Event::ServerStarted | Event::Writable),
+            self.lost,
+        );
+        let is_new_agent = state.is_some_and(is!(Event::AgentStarted));
+        let had_store = (self.store_outages(Some(from)).iter())
+            .all(|it| it.1 < earlier(self.lost, SILENCE_MAX_AGE));
+        let has_watched =
+            (self.of(Some(from))).any(|it| it.leader.is_none() && agree(it.at, Some(self.lost)));
+        let is_removed =
+            stop.is_none() && state.is_some() && !is_new_agent && had_store && has_watched;
+        // An agent takes the end of both keys for an expiry.
         let expired = self.before.iter().rev().find_map(|it| match it.event {
-            Some(Event::LeaseExpired { ttl }) => Some(ttl),
+            Some(Event::LeaseExpired { ttl }) if !is_removed => Some(ttl),
             _ => None,
         });
         let is_requested = stop.map_or(
@@ -269,6 +289,8 @@ impl LeadershipEnd<'_> {
             is_requested,
             is_interrupted,
             is_deposed,
+            is_removed,
+            was_found_stopped: is_new_agent && stop.is_some_and(is!(Event::Releasing { .. })),
         }
     }
 

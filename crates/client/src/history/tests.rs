@@ -463,3 +463,32 @@ fn two_starts_that_cross_are_one_outage() {
     let (changes, _) = explain(&[CLOSED, "21000|a|a|writable", crossed, "21100|a|a|writable"]);
     assert_eq!(changes.len(), 1);
 }
+
+#[test]
+fn a_server_that_stopped_while_its_agent_was_down_has_no_known_start() {
+    let lines = [
+        "1000|a|a|writable",
+        "22000|a|a|agent-started",
+        r#"23000|a|a|releasing|"wal_end":null"#,
+    ];
+    let (_, [_, _, answer, ..]) = explain_takeover(&lines, 20);
+    assert!(answer.contains("the start is missing"), "{answer}");
+}
+
+#[test]
+fn a_key_that_vanishes_before_the_eyes_of_its_leader_has_not_expired() {
+    let [own, other] = ["a", "b"].map(|it| format!(r#"50000|{it}||lease-expired|"ttl":"PT20S""#));
+    let lost = r#"40000|a|a|store-lost|"silence":"PT10S""#;
+    let again = ["50400|a|a|store-found", "50400|b|a|store-found"];
+    for (lines, cause) in [
+        (
+            &[&*own, &other][..],
+            "the leader key of a was removed from the DCS",
+        ),
+        (&[lost, &own, &other], "the lease of a expired"),
+        (&[&other], "the lease of a expired"),
+    ] {
+        let (_, [_, why, ..]) = explain(&[&["1000|a|a|writable"], lines, &again].concat());
+        assert_eq!(why, cause);
+    }
+}
