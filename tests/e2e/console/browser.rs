@@ -165,9 +165,6 @@ async fn a_switchover_needs_its_confirmation(
 
 async fn settings_are_edited(browser: &Browser) -> Result<()> {
     browser.click(".tabs a:nth-child(3)").await?;
-    // When the last problem ends, the page inserts the button again, and a click in that moment is lost.
-    let heading = ".heading:not(:has([data-key=problems]))";
-    browser.wait_for(heading, "Edit").await?;
     browser.click("[data-key=Edit]").await?;
     browser.wait_for("textarea", "app.link: (hidden)").await?;
     browser.screenshots("edit").await?;

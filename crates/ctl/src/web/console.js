@@ -29,6 +29,11 @@ function updateChildren(old, fresh) {
     const key = child.dataset?.key;
     const same = key === undefined ? (next?.dataset?.key === undefined ? next : null) : keyed.get(key);
     keyed.delete(key);
+    // Moving an element would drop its focus and a click that has begun, so the nodes before it make way.
+    while (same?.parentNode === old && next !== same) {
+      next = next.nextSibling;
+      next.previousSibling.remove();
+    }
     if (same && same === next) next = next.nextSibling;
     else old.insertBefore(same ?? child, next);
     if (same) update(same, child);
