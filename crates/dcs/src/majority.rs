@@ -36,7 +36,7 @@ impl Majority {
         members.filter(|it| {
             matches!(
                 it.state,
-                StoreMemberState::Leader | StoreMemberState::Follower
+                StoreMemberState::Leader | StoreMemberState::Follower | StoreMemberState::Responds
             )
         })
     }

@@ -138,6 +138,8 @@ pub struct StoreMember {
 pub enum StoreMemberState {
     Leader,
     Follower,
+    /// The member votes, but the store does not tell this user which member leads.
+    Responds,
     /// The member lacks data, and does not vote until it has caught up.
     CatchingUp,
     /// The member does not respond.

@@ -288,6 +288,12 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
         let note =
             format!("{deciding} of {total} members can decide, {needed} are needed{missing}");
         context.print(&note)?;
+        if (majority.voters()).any(|it| it.state == StoreMemberState::Responds) {
+            context.print(
+                "etcd did not name its leader. etcd 3.4.42, 3.5.28 to 3.5.31, and 3.6.0 to 3.6.11 do so only for the role root. \
+                 3.5.32 and 3.6.12 permit it again",
+            )?;
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ pub fn store_members(kind: &str, overview: &Overview, format: Format) -> String 
     let state = |state| match state {
         StoreMemberState::Leader => "leader",
         StoreMemberState::Follower => "follower",
+        StoreMemberState::Responds => "role unknown",
         StoreMemberState::CatchingUp => "catching up",
         StoreMemberState::Silent => "no response",
     };

@@ -252,7 +252,7 @@ impl<A: Api> Pool<A> {
     /// Returns the members of the cluster that serve clients. `leader` finds the id of the member that leads.
     pub(crate) async fn members(
         self: &Arc<Self>,
-        leader: impl Future<Output = u64>,
+        leader: impl Future<Output = Option<u64>>,
         deadline: Instant,
     ) -> Result<Vec<StoreMember>, StoreError> {
         let limit = || deadline.min(Instant::now() + CHECK_TIMEOUT);
@@ -266,7 +266,7 @@ impl<A: Api> Pool<A> {
             .ok_or_else(|| StoreError::unavailable(A::KIND, "no endpoint responds"))?;
         let advertised = self.endpoints.worth_checking(&listed);
         checked.extend(self.check(advertised, has_leader, limit()).await);
-        let leader = if has_leader { leader.await } else { 0 };
+        let leader = if has_leader { leader.await } else { Some(0) };
         let member = |member: &Value| {
             let id = number(&member["ID"]);
             let responds = checked.iter().any(|it| it.member == id);
@@ -275,7 +275,8 @@ impl<A: Api> Pool<A> {
                 address: urls_of(member).next().unwrap_or_default(),
                 state: match responds {
                     false => StoreMemberState::Silent,
-                    true if id == leader => StoreMemberState::Leader,
+                    true if leader.is_none() => StoreMemberState::Responds,
+                    true if Some(id) == leader => StoreMemberState::Leader,
                     true => StoreMemberState::Follower,
                 },
             }

@@ -391,10 +391,10 @@ impl Store for Etcd2 {
             for endpoint in self.pool.endpoints.all() {
                 let limit = deadline.min(Instant::now() + MEMBER_TIMEOUT);
                 if let Ok((_, leader)) = self.pool.api.leader(&endpoint, limit).await {
-                    return leader;
+                    return Some(leader);
                 }
             }
-            0
+            None
         };
         self.pool.members(leader, deadline).await
     }

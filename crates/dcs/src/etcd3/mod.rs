@@ -27,6 +27,9 @@ use crate::{
     WatchEvent, Write,
 };
 
+/// Maximum time to find out whether etcd refuses its member list. A refusal comes at once.
+const REFUSAL_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(500);
+
 const KIND: &str = "etcd3";
 
 /// A store in an etcd cluster.
@@ -198,12 +201,30 @@ impl Store for Etcd3 {
         let leader = async {
             let path = "/maintenance/status";
             let status = self.call(path, &json!({}), Repeat::Freely, deadline).await;
-            let status = status.unwrap_or_default();
+            let status = status.ok()?;
             let is_full = status["errors"].to_string().contains("NOSPACE");
             self.is_full.store(is_full, Ordering::Relaxed);
-            wire::number(&status["leader"])
+            Some(wire::number(&status["leader"]))
         };
-        self.pool.members(leader, deadline).await
+        let error = match self.pool.members(leader, deadline).await {
+            Err(error) => error,
+            members => return members,
+        };
+        let limit = deadline.min(Instant::now() + REFUSAL_TIMEOUT);
+        Err(
+            match self
+                .call("/cluster/member/list", &json!({}), Repeat::Freely, limit)
+                .await
+            {
+                Err(StoreError::Refused { store, reason }) => StoreError::refused(
+                    store,
+                    format!(
+                        "{reason}. etcd 3.4.42, 3.5.28, and 3.6.9 show their members only to the role root; later releases permit it again"
+                    ),
+                ),
+                _ => error,
+            },
+        )
     }
 
     fn problems(&self) -> Vec<Problem> {
