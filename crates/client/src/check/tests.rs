@@ -814,3 +814,52 @@ fn a_voter_that_cannot_reach_itself_does_not_count() {
         "{text}"
     );
 }
+
+#[test]
+fn only_a_problem_that_prevents_the_promotion_makes_it_fail() {
+    let cluster = synchronous();
+    for (kind, expected) in [
+        (
+            ProblemKind::InvalidFile,
+            "would work now, but pg2 has a critical problem [postgres.invalid-file]: pg2",
+        ),
+        (
+            ProblemKind::LoginRefused,
+            "without losing an acknowledged commit",
+        ),
+        (ProblemKind::OtherHistory, "commits may be lost"),
+        (
+            ProblemKind::PrePromote,
+            "would fail now: pg2 has a critical problem [member.pre-promote]",
+        ),
+    ] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        member(&mut facts, "pg2").problems = Some(vec![Problem::new(kind, "pg2", "x")]);
+        for chosen in [None, Some(&"pg2".into())] {
+            let report = judge(&facts, chosen).settled();
+            assert!(
+                report.sentence().contains(expected),
+                "{}",
+                report.sentence()
+            );
+            assert_eq!(report.status(), 2);
+        }
+    }
+}
+
+#[test]
+fn the_first_line_agrees_with_the_problem_of_a_missing_leader() {
+    let mut cluster = cluster();
+    let problem = Problem::new(ProblemKind::NoLeader, "demo", "x");
+    cluster.members[1].data.problems = vec![problem.clone()];
+    assert_eq!(cluster.problems(), []);
+
+    (cluster.leader, cluster.members[1].data.problems) = (None, Vec::new());
+    let mut facts = facts(&cluster, [0, 9, 0]);
+    member(&mut facts, "pg2").problems = Some(vec![problem]);
+    let text = judge(&facts, None).settled().text();
+    assert!(
+        text.starts_with("Writes have stopped: no member has taken over"),
+        "{text}"
+    );
+}

@@ -34,6 +34,7 @@ pub fn judge(facts: &Facts<'_>, chosen: Option<&MemberName>) -> Report {
         Some(candidate) => judge_candidate(facts, &forecast, &hidden, candidate),
     };
     facts.add_doubt(&mut report, &forecast, &hidden);
+    report.incident = report.incident.map(|it| it.agreeing_with(&report.problems));
     report
 }
 
