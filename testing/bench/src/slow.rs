@@ -94,6 +94,10 @@ async fn compare(executable: &Path, patroni: Option<usize>, cell: Cell) -> Resul
         anyhow::Ok(figures)
     };
     let ours = run(Implementation::Primacy).await?;
+    if let Some(untruth) = &ours.untruth {
+        eprintln!("{cell}: {untruth}");
+        return Ok(Verdict::Wrong);
+    }
     if ours.answer == Some(Answer::Untrue) || cell.is_synchronous && ours.lost > 0 {
         return Ok(Verdict::Wrong);
     }

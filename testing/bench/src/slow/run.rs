@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use futures_util::future::select_ok;
 use primacy_testkit::programs::CommandLine;
 use primacy_testkit::{
-    Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni, wait_until,
+    Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni, wait_until, why,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -39,6 +39,8 @@ pub(super) struct Figures {
     /// Clients could write again while the hardship lasted.
     pub(super) has_resumed: bool,
     pub(super) answer: Option<Answer>,
+    /// What `check` or `why` has said wrongly about the loss of the leader.
+    pub(super) untruth: Option<String>,
     /// Time that the event took.
     duration: Duration,
     /// The seconds that `check` has predicted just before the event.
@@ -103,6 +105,11 @@ pub(super) async fn measure(
         Implementation::Primacy if has_forecast => forecast(&cluster, event).await?,
         _ => None,
     };
+    let is_reported = event == Event::LoseLeader && implementation == Implementation::Primacy;
+    let promise = match is_reported {
+        true => failover_verdict(&cluster).await?["works"].as_bool(),
+        false => None,
+    };
     if event == Event::LoseLeader {
         await_renewal(&cluster).await?;
     }
@@ -140,20 +147,25 @@ pub(super) async fn measure(
     let promotions = timelines().max().unwrap_or(0) - timelines().min().unwrap_or(0);
     let has_stopped = cluster.agents[roles.leader].postmaster_pid() != postmaster;
     let must_stop = event.stops_primary() || hardship.affects_primary();
-    let needs_logs = recovery.is_none() || answer == Some(Answer::Untrue);
+    let since = if event == Event::None {
+        healthy_at
+    } else {
+        began
+    };
+    let outage = longest_outage(&ledger, since, is_writable);
+    let untruth = match promise {
+        Some(true) if !has_resumed => Some("check has promised a failover".into()),
+        Some(false) if has_resumed => Some("check has called the failover impossible".into()),
+        _ if is_reported && has_resumed => wrong_duration(&cluster, outage, &ledger).await?,
+        _ => None,
+    };
+    let needs_logs = recovery.is_none() || answer == Some(Answer::Untrue) || untruth.is_some();
     if !needs_logs || implementation == Implementation::Patroni {
         cluster.pass();
     }
     Ok(Figures {
-        outage: longest_outage(
-            &ledger,
-            if event == Event::None {
-                healthy_at
-            } else {
-                began
-            },
-            is_writable,
-        ),
+        outage,
+        untruth,
         lost,
         has_resumed,
         answer,
@@ -256,19 +268,45 @@ async fn start(
     Ok(cluster)
 }
 
-async fn forecast(cluster: &TestCluster, event: Event) -> Result<Option<u64>> {
+async fn failover_verdict(cluster: &TestCluster) -> Result<Value> {
     let output = cluster.control(&["check", "--json"]).await?;
-    let report: Value =
+    let mut report: Value =
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+    Ok(report["failover"].take())
+}
+
+async fn forecast(cluster: &TestCluster, event: Event) -> Result<Option<u64>> {
+    let verdict = failover_verdict(cluster).await?;
     let seconds = match event {
-        Event::Cut(_) => report["failover"]["seconds"].as_u64(),
-        Event::Switchover { .. } => report["failover"]["switchover_seconds"].as_u64(),
+        Event::Cut(_) => verdict["seconds"].as_u64(),
+        Event::Switchover { .. } => verdict["switchover_seconds"].as_u64(),
         _ => return Ok(None),
     };
     if seconds.is_none() {
-        eprintln!("check has no forecast: {}", report["failover"]);
+        eprintln!("check has no forecast: {verdict}");
     }
     Ok(seconds)
+}
+
+/// Returns the answer of `why` if its duration is wrong by a factor of two. A hardship may have stopped the writes before the event,
+/// so the whole gap between two commits counts too.
+async fn wrong_duration(
+    cluster: &TestCluster,
+    outage: Duration,
+    ledger: &Ledger,
+) -> Result<Option<String>> {
+    let output = cluster.control_ok(&["why"]).await?;
+    let answer = why::answer(&output, "How long")?;
+    let lower_limit = answer.strip_prefix("at least ");
+    let seconds = why::leading_seconds(lower_limit.unwrap_or(answer))?;
+    let first = ledger.acknowledged.first().context("no commit")?;
+    let gap = longest_outage(ledger, first.at.into(), true).max(outage);
+    let fits = |it: f64| {
+        it <= 2.0 * (gap + EFFECT_DELAY).as_secs_f64()
+            && (lower_limit.is_some()
+                || 2.0 * (it + EFFECT_DELAY.as_secs_f64()) >= outage.as_secs_f64())
+    };
+    Ok((!seconds.is_some_and(fits)).then(|| format!("why says {answer:?}")))
 }
 
 /// Like [`TestCluster::wait_healthy`], with pauses. Its frequent logins would slow the other cells down.
