@@ -162,7 +162,8 @@ impl Machine {
             true => self.has_rival(),
             false => !self.lease.is_held(now),
         };
-        let has_data = server.data_directory == DataDirectory::Valid;
+        let is_corrupt = server.control.is_some() && server.system_identifier.is_none();
+        let has_data = server.data_directory == DataDirectory::Valid && !is_corrupt;
         let job = self.job.as_ref().map(|it| &it.job);
         let stays_away = matches!(job, Some(Job::Rewind { .. } | Job::CreateReplica { .. }))
             || job.is_none() && matches!(self.memory.state, State::StartFailed | State::Starting)

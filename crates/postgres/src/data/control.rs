@@ -48,9 +48,12 @@ pub fn parse_controldata(text: &str) -> Option<ControlFile> {
             .and_then(Timeline::known)
     };
     let checksums = get("Data page checksum version").is_some_and(|version| version != "0");
+    // pg_controldata only warns of a wrong checksum, and does so for the file of another major version too.
+    let is_garbage = get("pg_control version number").is_some_and(|it| it.len() > 4);
+    let identifier = get("Database system identifier").filter(|_| !is_garbage);
     let data = ControlData {
         state: state(get("Database cluster state")?),
-        system_identifier: get("Database system identifier").and_then(SystemIdentifier::parse),
+        system_identifier: identifier.and_then(SystemIdentifier::parse),
         checkpoint_lsn: lsn("Latest checkpoint location"),
         checkpoint_timeline: timeline("Latest checkpoint's TimeLineID"),
         min_recovery_lsn: lsn("Minimum recovery ending location"),
