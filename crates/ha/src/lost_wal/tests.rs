@@ -65,7 +65,7 @@ fn an_interrupted_rewind_is_a_problem_with_a_remedy() {
     world.server.data_directory = primacy_model::DataDirectory::HalfRewound("the cause".into());
     let mut driver = Driver::starting(world);
     driver.pass_time(CYCLE, |_| false);
-    let text = "pg2 is not started: the cause. Run `primacy reinit demo pg2`";
+    let text = "pg2 is not started: the cause. Run `primacy reinit demo pg2`, or delete that file if you have replaced the data since";
     assert_eq!(
         driver.machine.data_problem("demo"),
         Some((ProblemKind::Diverged, text.into()))
