@@ -96,6 +96,7 @@ pub struct UpstreamResult {
 #[serde(default)]
 pub struct RepositoryResult {
     pub problems: Vec<Problem>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<Stanza>,
 }
 
