@@ -41,7 +41,9 @@ impl Api {
             CheckBody::Upstreams { upstreams } => {
                 json!(self.check_upstreams(upstreams, caller).await?)
             }
-            CheckBody::Repository { .. } => json!(self.check_repository().await.unwrap_or_default()),
+            CheckBody::Repository { .. } => {
+                json!(self.check_repository().await.unwrap_or_default())
+            }
             CheckBody::Fetch { fetch } => json!(self.fetch(&fetch).await?),
             CheckBody::Parameters { parameters } => {
                 let problems = self.overrides(GucMap::from_object(&parameters));

@@ -435,13 +435,15 @@ LoginFailure::Privilege => format!("Give the role that privilege on the primary,
                 .line
                 .map(|line| format!(", line {line}"))
                 .unwrap_or_default();
-            self.report(
-                ProblemKind::InvalidFile,
-                format!(
-                    "PostgreSQL on {name} {effect}: {file}{line}: {}",
-                    invalid.error
-                ),
+            let text = format!(
+                "PostgreSQL on {name} {effect}: {file}{line}: {}",
+                invalid.error
             );
+            let mut problem = Problem::new(ProblemKind::InvalidFile, name, text);
+            problem
+                .subjects
+                .extend(invalid.blocks_reload.then(|| Problem::RELOAD.into()));
+            self.found.push(problem);
         }
         for parameter in survey.altered.iter().map(|it| &it.name) {
             if is_managed(settings, parameter) {

@@ -863,3 +863,15 @@ fn the_first_line_agrees_with_the_problem_of_a_missing_leader() {
         "{text}"
     );
 }
+
+#[test]
+fn strict_mode_needs_a_successor_that_can_reload() {
+    let cluster = synchronous();
+    for is_strict in [false, true] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        facts.global.synchronous_mode_strict = is_strict;
+        let problem = Problem::new(ProblemKind::InvalidFile, "pg2", "x").about(Problem::RELOAD);
+        member(&mut facts, "pg2").problems = Some(vec![problem]);
+        assert_eq!(judge(&facts, None).settled().works(), Some(!is_strict));
+    }
+}

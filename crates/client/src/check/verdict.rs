@@ -170,6 +170,10 @@ impl Facts<'_> {
         self.cluster.triage(causes::without_consequences(problems))
     }
 
+    fn is_strict(&self) -> bool {
+        self.global.synchronous_mode_strict && self.is_synchronous()
+    }
+
     /// Returns whether a synchronous standby has each commit that uses the default settings.
     fn keeps_commits(&self) -> bool {
         self.is_synchronous() && self.commits_wait()
@@ -186,7 +190,7 @@ impl Facts<'_> {
             return Err("the cluster is paused; `primacy resume` ends the pause".into());
         }
         let candidate = forecast.winners.first().ok_or(NO_CANDIDATE)?;
-        fatal_problem(leader, forecast, problems).map_or(Ok(candidate), Err)
+        fatal_problem(leader, forecast, problems, self.is_strict()).map_or(Ok(candidate), Err)
     }
 
     fn successor_in_switchover<'a>(
@@ -209,7 +213,7 @@ impl Facts<'_> {
         let obstacle = hang_advice(self.cluster, Some(candidate))
             .or_else(|| self.unfinished_recovery(candidate))
             .or_else(|| self.missing_stream(candidate))
-            .or_else(|| fatal_problem(leader, forecast, problems));
+            .or_else(|| fatal_problem(leader, forecast, problems, self.is_strict()));
         obstacle.map_or(Ok(candidate), Err)
     }
 
@@ -252,7 +256,7 @@ impl Facts<'_> {
                 && !cannot_write(&it.name)
                 && (self.cluster.is_led_by(&it.name) || !self.holds_replay(it))
         };
-        (self.global.synchronous_mode_strict && self.is_synchronous())
+        self.is_strict()
             .then(|| self.cluster.members.iter().filter(can_confirm).collect())
     }
 }
@@ -267,7 +271,12 @@ fn of_winners<'a>(
 }
 
 /// Returns the problem that would prevent the promotion.
-fn fatal_problem(leader: &MemberName, forecast: &Forecast, problems: &[Problem]) -> Option<String> {
+fn fatal_problem(
+    leader: &MemberName,
+    forecast: &Forecast,
+    problems: &[Problem],
+    is_strict: bool,
+) -> Option<String> {
     let of_store =
         |kind| (problems.iter()).find(|it| it.is(kind) && it.severity == Severity::Critical);
     if let Some(Problem { id, .. }) = of_store(ProblemKind::StoreNoMajority) {
@@ -275,7 +284,10 @@ fn fatal_problem(leader: &MemberName, forecast: &Forecast, problems: &[Problem])
             "the store would have no majority without {leader} [{id}]"
         ));
     }
-    let of_member = of_winners(forecast, problems).find(|it| is_any(it, &FATAL));
+    // [sync.names-failed]
+    let lacks_names =
+        |it: &Problem| is_strict && it.is_about(ProblemKind::InvalidFile, Problem::RELOAD);
+    let of_member = of_winners(forecast, problems).find(|it| is_any(it, &FATAL) || lacks_names(it));
     of_store(ProblemKind::StoreRefusesWrites)
         .or(of_member)
         .map(named)

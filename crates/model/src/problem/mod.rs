@@ -62,6 +62,8 @@ impl Problem {
     pub const STORE: &str = "store";
     /// The subject of [`ProblemKind::CannotWrite`] if the fault is one of this host, so that a switchover would help.
     pub const DISK: &str = "disk";
+    /// The subject of an invalid file for which PostgreSQL ignores each reload.
+    pub const RELOAD: &str = "reload";
     /// The subject of [`ProblemKind::ArchiveFails`] if the member has kept the WAL of a former primary.
     pub const KEPT_WAL: &str = "kept WAL";
     /// The subject of [`ProblemKind::CommitsWait`] if the standby is still connected.
