@@ -132,7 +132,10 @@ impl LeaderChange {
             };
             let mut change = end.change(successor);
             change.note_disk_problem(journal);
-            if let Some(earlier) = changes.last().filter(|it| it.is_unfinished()) {
+            if let Some(earlier) = changes
+                .last()
+                .filter(|it| it.is_unfinished() || it.was_given_up(*lost))
+            {
                 change.continues = Some(earlier.outage_began());
                 change.doubt = earlier.doubt.or(change.doubt);
                 change.had_disk_problem = earlier.had_disk_problem;
@@ -209,6 +212,16 @@ impl LeaderChange {
     /// Returns whether the journals show that no successor has accepted writes.
     pub fn is_unfinished(&self) -> bool {
         self.to.is_none() || self.is_blocked
+    }
+
+    /// Returns whether the successor's journal shows that it has lost the lock at `end` in place of its promotion.
+    fn was_given_up(&self, end: Timestamp) -> bool {
+        let is_soon = |at| end.duration_since(at) < SignedDuration::from_mins(1);
+        self.outage == Outage::Takeover
+            && self.from != self.to
+            && self.promoted.or(self.writable).is_none()
+            && matches!(self.commits, Commits::Synchronous | Commits::Unconfirmed)
+            && self.acquired.is_some_and(is_soon)
     }
 
     pub(super) fn outage_began(&self) -> Timestamp {

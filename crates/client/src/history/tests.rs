@@ -492,3 +492,16 @@ fn a_key_that_vanishes_before_the_eyes_of_its_leader_has_not_expired() {
         assert_eq!(why, cause);
     }
 }
+
+#[test]
+fn a_successor_that_gives_up_before_its_promotion_ends_no_outage() {
+    let lines = [
+        CUT,
+        r#"9000|c||acquiring|"is_confirmed":true"#,
+        "9100|c|c|request-cleared",
+        r#"20000|c|c|releasing|"wal_end":null"#,
+        "20100|c||request-cleared",
+    ];
+    let (_, [_, _, answer, ..]) = explain_takeover(&lines, 5);
+    assert!(answer.starts_with("25.0 s"), "{answer}");
+}
