@@ -6,7 +6,7 @@
 mod file;
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -65,6 +65,13 @@ impl Default for Journal {
     }
 }
 
+/// Returns the path of a member's journal.
+pub(crate) fn path(config: &LocalConfig) -> PathBuf {
+    let directory = (config.journal.directory.as_deref()).or(config.postgresql.data_dir.parent());
+    let name = format!("{}-{}.journal", config.scope, config.name).replace('/', "_");
+    directory.unwrap_or(Path::new("/")).join(name)
+}
+
 impl Journal {
     /// Creates a journal without a file.
     pub fn in_memory(limit: u64) -> Self {
@@ -84,18 +91,8 @@ impl Journal {
     /// Opens the journal and loads the entries of previous agents. A write error is logged, and the next entry tries the file again.
     pub fn open(config: &LocalConfig) -> Self {
         let section = &config.journal;
-        let directory = match &section.directory {
-            Some(directory) => directory.as_path(),
-            None => config
-                .postgresql
-                .data_dir
-                .parent()
-                .unwrap_or(Path::new("/")),
-        };
-        let name = format!("{}-{}.journal", config.scope, config.name).replace('/', "_");
-        let path = directory.join(name);
         let mut journal = Journal::in_memory(section.size);
-        let file = JournalFile::new(path, section.size);
+        let file = JournalFile::new(path(config), section.size);
         for (at, line) in read(&file) {
             journal.remember(at, line.into());
         }

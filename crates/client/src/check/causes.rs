@@ -26,6 +26,14 @@ pub fn is_lost_host(problem: &Problem) -> bool {
         && problem.subjects == [HOST]
 }
 
+/// Returns whether a lost host explains the problem.
+pub fn follows_lost_host(problem: &Problem) -> bool {
+    problem.is(ProblemKind::StoreMemberSilent)
+        || problem.is(ProblemKind::Indispensable)
+        // With a subject, the store has its majority for now.
+        || problem.is(ProblemKind::StoreNoMajority) && !problem.subjects.is_empty()
+}
+
 /// Puts a lost host first, with what the store and the other members report because of it. It is as urgent as those.
 pub fn grouped(problems: &[Problem]) -> Vec<Cause> {
     let mut problems = problems.to_vec();
@@ -34,12 +42,7 @@ pub fn grouped(problems: &[Problem]) -> Vec<Cause> {
         .position(|it| is_lost_host(it) && it.severity != primacy_model::Severity::Acknowledged)
         .map(|index| {
             let mut problem = problems.remove(index);
-            // With a subject, the store has its majority for now.
-            let follows = |it: &mut Problem| {
-                it.is(ProblemKind::StoreMemberSilent)
-                    || it.is(ProblemKind::Indispensable)
-                    || it.is(ProblemKind::StoreNoMajority) && !it.subjects.is_empty()
-            };
+            let follows = |it: &mut Problem| follows_lost_host(it);
             let consequences: Vec<Problem> = problems.extract_if(.., follows).collect();
             problem.severity = consequences
                 .iter()
