@@ -15,12 +15,14 @@ Each host is a set of namespaces on this machine: pg1, pg2, and pg3 at 10.0.0.11
     ```sh leader off        the commands turn the host off
     ```sh pg1 until         again and again, until the output is as printed
     ```sh pg1 setup         at the start of a test: the commands only create the cluster, so CI may repeat a failure
+    ```sh each optional     a test that follows the whole page omits the block
     ```follow PAGE#ANCHOR   in a test: the blocks of that page or section
 
 A following block marked `text` is the expected output. Numbers, the order of lines, and which host has which role may differ. Packages
 and services are stand-ins: `apt install` copies the files of a package, and `systemctl` runs the command of a unit.
 `make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
-example of a time, and the commands can use tests/manual/functions.sh.
+example of a time, and the commands can use tests/manual/functions.sh. A server on the host `client` replaces the example of a chat,
+and writes its messages to /mnt/notifications.
 
 With --serve, there is no page. A program requests hosts on the standard input: see testing/testkit/src/hosts. These hosts
 restart a failed service as its unit says. With --disks, a power cut loses their unsynced writes, and /var/lib/postgresql is a mount.
@@ -53,6 +55,7 @@ TIMEOUT = 90
 BOOT_SECONDS = 20
 
 EXAMPLE_TIME = "2026-01-31 14:30+01"
+EXAMPLE_CHAT = "https://chat.example.com"
 
 # A block ends at its first failed command, which may print nothing itself.
 NAME_FAILURE = """trap 'echo "FAILED in line $((LINENO - 1)) of the block: $BASH_COMMAND" >&2' ERR; """
@@ -107,6 +110,7 @@ class Hosts:
         self.tools = WORK / "tools"
         self.installed = self.tools / "package"
         self.former = None
+        self.chat = None
         self.is_in_set_up = True
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", WORK], check=True)
         self.installed.mkdir(parents=True)
@@ -190,9 +194,20 @@ class Hosts:
         environment["BASH_ENV"] = str(WORK / "functions.sh")
         if (WORK / "moment").exists():
             commands = commands.replace(EXAMPLE_TIME, (WORK / "moment").read_text().strip())
+        if EXAMPLE_CHAT in commands:
+            commands = commands.replace(EXAMPLE_CHAT, self.start_chat())
         enter = [] if name == "workstation" else self.command(name)
         return subprocess.run(enter + ["bash", "-ec", f"cd {WORK}\n{commands}"], env=environment, stdin=subprocess.DEVNULL,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+    def start_chat(self):
+        address, port = HOSTS["client"], "8065"
+        if not self.chat:
+            enter = ["nsenter", "--target", self.processes["client"][1], "--net"]
+            self.chat = subprocess.Popen([*enter, ROOT / "scripts/manual_webhook.py", address, port, WORK / "notifications"],
+                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            wait_for("the chat", lambda: port in self.execute("client", "ss -ltn").stdout)
+        return f"http://{address}:{port}"
 
     def leader(self):
         found = []
@@ -295,7 +310,8 @@ def blocks(page, anchor=""):
             found.append((marks.split(), text, []))
         elif kind == "follow":
             other, _, part = marks.strip().partition("#")
-            found += blocks(ROOT / other, part) or sys.exit(f"{marks} has no commands")
+            wanted = [it for it in blocks(ROOT / other, part) if part or "optional" not in it[0]]
+            found += wanted or sys.exit(f"{marks} has no commands")
         elif kind == "text" and found:
             found[-1][2].append(text)
     return found

@@ -63,6 +63,7 @@ mod mixed_matrix;
 mod mixed_pause;
 mod mixed_schedule;
 mod mixed_tags;
+mod notifications;
 mod opening;
 mod packaging;
 mod parameters;

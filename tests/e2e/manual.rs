@@ -49,6 +49,11 @@ async fn second_life_with_keepalived_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn notifications_to_a_webhook_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/notifications.md"], false).await
+}
+
+#[tokio::test]
 async fn repetitions_exit_codes_and_prometheus_as_root() -> Result<()> {
     follow(&["tests/manual/scripts.md"], false).await
 }

@@ -17,6 +17,7 @@ mod jobs;
 pub mod journal;
 pub mod logging;
 mod member_addresses;
+mod notify;
 mod other_sites;
 mod overload;
 mod panics;

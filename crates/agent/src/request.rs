@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_ha::{Answer, FailsafeAnswer, FailsafeLeader, SealReport, SealRequest};
-use primacy_model::{Observation, ScheduledRestart, Verdict};
+use primacy_model::{Notified, Observation, ScheduledRestart, Verdict};
 use tokio::sync::oneshot;
 
 use crate::diagnosis::Diagnosis;
@@ -19,6 +19,8 @@ pub enum Request {
     Diagnosed(Arc<Diagnosis>),
     /// Publish this verdict from now on.
     Judged(Option<Arc<Verdict>>),
+    /// Publish this record of the notifications from now on.
+    Notified(Option<Notified>),
     /// Write the member key again, and reply when the store has responded. A refusal becomes a problem.
     TestWrite {
         deadline: tokio::time::Instant,

@@ -19,6 +19,7 @@ pub mod link;
 mod lsn;
 mod member;
 mod name;
+mod notified;
 mod probes;
 mod problem;
 mod profile;
@@ -53,6 +54,7 @@ pub use member::{
     ReplicationState, ScheduledRestart,
 };
 pub use name::{MemberName, SystemIdentifier, Timeline};
+pub use notified::{Notified, NotifiedLeader, NotifiedProblem, NotifiedState};
 pub use probes::{Probes, RefusedLogins};
 pub use problem::{Problem, ProblemKind, Severity, readable_size};
 pub use profile::{

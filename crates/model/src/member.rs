@@ -114,6 +114,8 @@ pub struct MemberData {
     pub problems: Vec<Problem>,
     /// Only the leader has one.
     pub verdict: Option<crate::Verdict>,
+    /// Only a member with `notify.command` has one. Patroni ignores the field.
+    pub notified: Option<crate::Notified>,
     /// Fields that this version does not know, kept as they are.
     pub extra: Map<String, Value>,
 }
@@ -343,6 +345,7 @@ impl MemberData {
             .and_then(|it| serde_json::from_value(it).ok());
         data.problems = Problem::list_from_json(&map.shift_remove("problems").unwrap_or_default());
         let mut field = |key: &str| map.shift_remove(key).unwrap_or_default();
+        data.notified = serde_json::from_value(field("notified")).ok();
         data.awaits_candidates = field("catch_up") == 1;
         data.switchover_wait = serde_json::from_value(field("switchover_wait")).ok();
         data.restore_format = serde_json::from_value(field("restore_format")).ok();
@@ -447,6 +450,7 @@ impl MemberData {
         put("upgrade_format", self.upgrade_format.map(|it| json!(it)));
         put("upgrade", self.upgrade.as_ref().map(|it| json!(it)));
         put("verdict", self.verdict.as_ref().map(|it| json!(it)));
+        put("notified", self.notified.as_ref().map(|it| json!(it)));
         put(
             "problems",
             (!self.problems.is_empty()).then(|| json!(self.problems)),

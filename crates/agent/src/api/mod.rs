@@ -20,6 +20,7 @@ mod lease;
 mod made;
 mod members;
 mod metrics;
+mod notification;
 mod operations;
 mod peer_trials;
 mod profile;
@@ -61,6 +62,7 @@ use self::switchover::Action::{Failover, Switchover};
 use crate::citus::CitusHandle;
 use crate::journal::Journal;
 use crate::logging::LogQueue;
+use crate::notify::Courier;
 use crate::problems::CheckRequest;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
@@ -92,6 +94,7 @@ pub struct Api {
     is_distributed: bool,
     known_addresses: KnownAddresses,
     checks: Option<mpsc::Sender<CheckRequest>>,
+    courier: Courier,
     configuration: Option<watch::Receiver<Arc<Effective>>>,
     server: Option<primacy_postgres::Server>,
     upgrader: Option<Arc<Upgrader>>,
@@ -138,6 +141,7 @@ impl Api {
             is_distributed: false,
             known_addresses: KnownAddresses::default(),
             checks: None,
+            courier: Courier::default(),
             configuration: None,
             server: None,
             upgrader: None,
@@ -172,6 +176,12 @@ impl Api {
     /// Sets the task that runs the tests of `POST /check`.
     pub(crate) fn with_checks(mut self, checks: mpsc::Sender<CheckRequest>) -> Self {
         self.checks = Some(checks);
+        self
+    }
+
+    /// Sets what delivers the message of `POST /test-notification`.
+    pub(crate) fn with_courier(mut self, courier: Courier) -> Self {
+        self.courier = courier;
         self
     }
 
@@ -265,6 +275,7 @@ impl Api {
             Route::Routers => Ok(self.routers()),
             Route::Routing => self.routing(required(body).await?, caller).await,
             Route::Sessions => Ok(self.sessions().await),
+            Route::TestNotification => Ok(self.test_notification().await),
             Route::Kill => self.kill(required(body).await?).await,
             Route::Upgrade => self.start_upgrade(required(body).await?).await,
             Route::UpgradeCheck => self.check_upgrade(required(body).await?).await,

@@ -40,6 +40,8 @@ pub(crate) enum Route {
     Routing,
     /// Only in Primacy: the sessions of the routers, which name roles and clients.
     Sessions,
+    /// Only in Primacy: runs `notify.command` with a test message.
+    TestNotification,
     /// Only in Primacy: a drill kills the primary.
     Kill,
     /// Only in Primacy: starts a major upgrade.
@@ -91,6 +93,7 @@ impl Route {
             ("GET", "routing") => Route::Routers,
             ("POST", "routing") => Route::Routing,
             ("POST", "sessions") => Route::Sessions,
+            ("POST", "test-notification") => Route::TestNotification,
             ("POST", "kill") => Route::Kill,
             // The whole path counts here, so that a mistyped check starts no upgrade.
             ("POST", _) if path == "/upgrade" => Route::Upgrade,
@@ -116,7 +119,7 @@ impl Route {
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
             | DeleteSwitchover | Routing | Sessions | Checkpoint | Upgrade | UpgradeCheck
-            | UpgradeFiles => true,
+            | UpgradeFiles | TestNotification => true,
         }
     }
 }

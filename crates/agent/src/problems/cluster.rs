@@ -68,6 +68,15 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             report(ProblemKind::Address, name, shared.text);
         }
     }
+    let notifies = |it: &&Member| it.name != *name && it.data.notified.is_some();
+    if let (None, Some(other)) = (&config.notify, cluster.members.iter().find(notifies)) {
+        let text = format!(
+            "{name} has no notify.command, so it could not report the failure of the other members. Copy the section notify from the local \
+             configuration file of {}, and run `primacy reload`",
+            other.name
+        );
+        report(ProblemKind::NotifyUnset, name, text);
+    }
     let exists =
         status.role != Role::Uninitialized || cluster.initialize.system_identifier().is_some();
     if cluster.is_unlocked() && exists && !status.global.pause {

@@ -28,6 +28,7 @@ const TRANSIENT: &[ProblemKind] = &[
     ProblemKind::SlotUnknown,
     ProblemKind::ArchiveFails,
     ProblemKind::RouterCannotUse,
+    ProblemKind::NotifyUnset,
 ];
 
 /// A change to log.

@@ -53,6 +53,7 @@ pub(crate) struct CheckRequest {
 
 pub(crate) struct Monitor {
     pub(crate) routers: Routers,
+    pub(crate) delivery_problem: watch::Receiver<Option<Problem>>,
     pub(crate) own_file: super::own_file::Reader,
     pub(crate) node: Option<primacy_raft::Observer>,
     pub(crate) server: Server,
@@ -111,6 +112,7 @@ impl Monitor {
             let check = tokio::select! {
                 () = sleep_until(due) => None,
                 () = self.routers.outages_changed() => None,
+                Ok(()) = self.delivery_problem.changed() => None,
                 Some(check) = checks.recv() => Some(check),
                 Ok(()) = self.configuration.changed() => {
                     memory.costly = None;
@@ -264,6 +266,7 @@ impl Monitor {
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let trials = self.server.write_trials().borrow().clone();
         let saturation = self.server.saturation(deadline()).await;
+        let delivery_problem = self.delivery_problem.borrow().clone();
         let mut findings = [
             of_store.clone(),
             cluster::problems(status, &effective.local),
@@ -282,6 +285,7 @@ impl Monitor {
             memory.backups.problems(status, survey),
             Vec::from_iter(memory.own_file.problem.clone()),
             memory.salvages.problems(status, &settings),
+            Vec::from_iter(delivery_problem),
         ]
         .concat();
         findings.extend(memory.costly.iter().flat_map(|it| it.findings.clone()));
@@ -625,6 +629,7 @@ impl Symptoms {
             conditions: vec![
                 view.is_some(),
                 view.is_some_and(|it| it.leader.is_some()),
+                view.is_some_and(|it| it.members.iter().any(|it| it.data.notified.is_some())),
                 server.archive_failure.is_some(),
                 failures.refused_write.is_some(),
                 failures.store.is_some(),

@@ -133,6 +133,7 @@ impl Shell {
             Action::PublishMember(mut data) => {
                 data.problems = self.diagnosis.for_member_key();
                 data.verdict = self.verdict.as_deref().cloned();
+                data.notified.clone_from(&self.notified);
                 let ttl = self.machine.global().ttl;
                 let leads = self.machine.lease() != Lease::None;
                 let coordinator = self.coordinator();

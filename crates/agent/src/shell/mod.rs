@@ -78,6 +78,7 @@ pub(crate) struct Shell {
     failing_steps: FailingSteps,
     diagnosis: Arc<Diagnosis>,
     verdict: Option<Arc<primacy_model::Verdict>>,
+    notified: Option<primacy_model::Notified>,
     observations: Observations,
     replies: Replies,
     reloads: Reloads,
@@ -333,6 +334,7 @@ impl Shell {
             failing_steps: FailingSteps::default(),
             diagnosis: Arc::default(),
             verdict: None,
+            notified: None,
             observations: Observations::default(),
             replies: Replies::default(),
             reloads: Reloads {

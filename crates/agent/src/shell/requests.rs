@@ -42,6 +42,12 @@ impl Shell {
                 self.machine.republish_member();
                 return None;
             }
+            Request::Notified(record) => {
+                self.notified = record;
+                // A new leader would repeat a message that the key does not have yet.
+                self.machine.republish_member();
+                OperatorRequest::WakeUp
+            }
             Request::TestWrite { deadline, reply } => {
                 let leases = self.store.leases.clone();
                 tokio::spawn(async move {

@@ -24,6 +24,7 @@ use crate::diagnosis::Failures;
 use crate::fencing::{FenceSupervisor, Fencing};
 use crate::journal::Journal;
 use crate::logging::Logging;
+use crate::notify::{Courier, Notifier};
 use crate::problems::{Monitor, verdict};
 use crate::published::StatusSnapshot;
 use crate::routers::Routers;
@@ -108,7 +109,16 @@ pub(super) async fn serve(
             }
         });
     }
+    let courier = Courier::default();
+    let notifier = Notifier {
+        courier: courier.clone(),
+        store: store.store().clone(),
+        status: snapshots.clone(),
+        configuration: configuration.subscribe(),
+        shell: requests.clone(),
+    };
     let monitor = Monitor {
+        delivery_problem: courier.problem(),
         own_file: Arc::new(configuration.reader()),
         node,
         routers: routers.clone(),
@@ -142,6 +152,7 @@ pub(super) async fn serve(
     .with_pulses(contact.clone(), standbys.clone())
     .with_routers(routers.clone(), group.is_some())
     .with_checks(checks)
+    .with_courier(courier)
     .with_configuration(configuration.subscribe())
     .with_server(server.clone())
     .with_upgrader(Arc::clone(&upgrader))
@@ -183,6 +194,7 @@ pub(super) async fn serve(
     tokio::spawn(monitor.run(check_queue));
     tokio::spawn(crate::overload::watch_renewals(published.subscribe()));
     tokio::spawn(verdicts);
+    tokio::spawn(notifier.run());
     let last_status = published.subscribe();
     let parts = Parts {
         machine,

@@ -7,6 +7,7 @@ mod fencing;
 mod journal;
 mod kubernetes;
 mod log;
+mod notify;
 mod postgresql;
 mod restapi;
 mod salvage;
@@ -25,6 +26,7 @@ pub use fencing::{Fencing, FencingMode};
 pub use journal::Journal;
 pub use kubernetes::{KubernetesPort, KubernetesSection};
 pub use log::{Log, LogFormat, LogType};
+pub use notify::{Notify, NotifyFormat};
 pub use postgresql::{Authentication, Credentials, Postgresql, RoleOverride};
 pub use restapi::{BasicAuth, Ctl, RestApi, ServerTokens, VerifyClient};
 pub use watchdog::{Watchdog, WatchdogMode};
@@ -61,6 +63,8 @@ pub struct LocalConfig {
     pub fencing: Fencing,
     /// The record of decisions.
     pub journal: Journal,
+    /// How this member sends notifications.
+    pub notify: Option<Notify>,
     /// Which store, and how to reach it.
     pub dcs: DcsSection,
     /// The group of a Citus cluster that this member is in.
@@ -104,6 +108,7 @@ impl LocalConfig {
             watchdog: Watchdog::parse(root, warnings)?,
             fencing: Fencing::parse(root)?,
             journal: Journal::parse(root)?,
+            notify: Notify::parse(root, warnings),
             dcs: DcsSection::parse(root)?,
             citus: root.get("citus").and_then(citus),
         })

@@ -574,6 +574,18 @@ pub(super) static GROUPS: &[Group] = &[
         },
     },
     Group {
+        title: "Notifications",
+        layer: Member,
+        origin: Primacy,
+        sections: &[("notify", "")],
+        settings: settings! {
+            "command" Unchecked(&Text), Unset, Live =>
+                "Shell command that sends a notification about a change of leader or a problem. It gets the message on its standard input, and must exit with 0 within 20 s. Set it on every member. It may contain a secret, because the agent never logs or publishes it.";
+            "format" Unchecked(&Word(&["text", "json"])), Is("text"), Live =>
+                "Form of the message: lines of text, or a JSON object that has these lines in its field `text`.";
+        },
+    },
+    Group {
         title: "Router",
         layer: Member,
         origin: Primacy,

@@ -29,7 +29,7 @@ const ONE: &str = "[OPTIONS] [CLUSTER_NAME]";
 const MANY: &str = "[OPTIONS] [CLUSTER_NAMES]...";
 const MEMBERS: &str = "[OPTIONS] CLUSTER_NAME [MEMBER_NAMES]...";
 
-const SUMMARIES: [Summary; 36] = [
+const SUMMARIES: [Summary; 37] = [
     Summary(
         "backup",
         "[OPTIONS] enable | list | run [-- COMMAND] | verify",
@@ -134,6 +134,11 @@ const SUMMARIES: [Summary; 36] = [
         "Exchange the roles of this cluster and its standby cluster, without losing a commit (experimental)",
     ),
     Summary(
+        TEST_NOTIFICATION,
+        ONE,
+        "Make each member send a test message with its notify.command",
+    ),
+    Summary(
         TOP,
         ONE,
         "Show the members, problems, and journal of a cluster live in the terminal",
@@ -170,6 +175,7 @@ const HAPROXY_CONFIG: &str = "haproxy-config";
 const SESSIONS: &str = "sessions";
 const STORE: &str = "store";
 const SWITCHOVER_SITE: &str = "switchover-site";
+const TEST_NOTIFICATION: &str = "test-notification";
 const TOP: &str = "top";
 const UPGRADE: &str = "upgrade";
 const WHY: &str = "why";
@@ -227,6 +233,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                     SESSIONS,
                     STORE,
                     SWITCHOVER_SITE,
+                    TEST_NOTIFICATION,
                     TOP,
                     UPGRADE,
                     WHY,
@@ -509,6 +516,7 @@ fn arguments(command: &str) -> Vec<Arg> {
         ],
         SESSIONS => vec![cluster(), flag("closed", "List the last sessions that the routers have closed instead"), format(), group()],
         "forget" => vec![Arg::new("MEMBER_NAME").required(true).value_hint(ValueHint::Other), flag("force", "Do not ask for confirmation at any point"), group()],
+        TEST_NOTIFICATION => vec![cluster(), group()],
         "history" => vec![cluster(), format(), group()],
         "list" => with(
             vec![

@@ -43,6 +43,7 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
                 .danger("The primary stops keeping WAL for the member, which then may need a new copy of the data."),
             Guide::of("rekey", &[""])
                 .danger("Every host needs a new certificate afterwards. Automatic failover is paused until all have one. To renew certificates without a pause, use `join --renew`."),
+            Guide::of("test-notification", &[""]),
             Guide::of("haproxy-config", &["> postgresql.cfg"]),
         ],
     ),

@@ -19,6 +19,7 @@ mod standby_cluster;
 mod store;
 mod strict;
 mod switchover;
+mod test_notification;
 mod top;
 mod version;
 mod why;
@@ -200,6 +201,7 @@ async fn dispatch(context: &mut Context, command: &str) -> Result<(), Failure> {
         "store" => store::run(context).await,
         "switchover" => switchover::run(context, switchover::Kind::Switchover).await,
         "switchover-site" => planned::sites::run(context).await,
+        "test-notification" => test_notification::run(context).await,
         "top" => top::run(context).await,
         "topology" => list::run(context, list::Shape::Tree).await,
         "upgrade" => upgrade::run(context).await,

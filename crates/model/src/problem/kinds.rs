@@ -275,6 +275,11 @@ kinds! {
     NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
         => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
 
+    NotifyFails "notify.fails" Warning: "The last run of `notify.command` on this member has failed, so you may miss notifications. It is reported until a run succeeds."
+        => "To see the command's error, run it as `postgres` on that host. After the fix, run `primacy test-notification`.";
+    NotifyUnset "notify.unset" Warning: "Other members have `notify.command`, and this member does not. If the other members fail, no notification is sent."
+        => "Add the section `notify` to that member's local configuration file, and run `primacy reload`.";
+
     RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
         => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
     RouterLoginRefused "router.login-refused" Warning: "`pg_hba.conf` admits a client, and PostgreSQL has refused its login through a router because of the router's address. It is reported for five minutes, or until the rules change."

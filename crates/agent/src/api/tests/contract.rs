@@ -27,10 +27,12 @@ const DESCRIPTION: &str = include_str!("../openapi.json");
 const CASES: usize = 1500;
 
 /// Documented responses that this test cannot cause: they need a server, a concurrent write, or a failure between a read and a write.
-const NEVER_SEEN: [(&str, &str, u16); 16] = [
+const NEVER_SEEN: [(&str, &str, u16); 18] = [
     // It needs hundreds of open requests.
     ("POST", "/routing", 503),
     ("POST", "/checkpoint", 200),
+    ("POST", "/test-notification", 200),
+    ("POST", "/test-notification", 502),
     ("POST", "/upgrade", 202),
     ("POST", "/upgrade", 409),
     ("POST", "/upgrade", 412),

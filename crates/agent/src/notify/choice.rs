@@ -1,0 +1,249 @@
+//! Chooses which member sends a notification, and what it says. This module does no I/O, and reads no clock.
+//!
+//! Every member with a command watches all problems, so that it can become the sender at any time. A message is the difference between
+//! the cluster and the record of what was sent, so a failed delivery needs no queue.
+//!
+//! A problem also vanishes when the member that reports it fails or restarts. That is no good news, so an end needs [`Facts::would_show`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use primacy_client::check::causes;
+use primacy_model::{
+    Cluster, MemberName, Notified, NotifiedLeader, NotifiedProblem, NotifiedState, Problem,
+    ProblemKind, Severity, slot_name,
+};
+use tokio::time::Instant;
+
+use super::message::Event;
+
+/// Time for which a problem must last. A restart of PostgreSQL and a switchover are shorter.
+const START_DELAY: Duration = Duration::from_secs(30);
+/// Time for which a problem must be gone. A new leader needs two checks, 15 s apart, to find its problems again.
+const END_DELAY: Duration = Duration::from_secs(60);
+/// The same for a problem that has returned within this time after its end. It limits a flapping problem to four messages an hour.
+const RECURRING_END_DELAY: Duration = Duration::from_secs(3600);
+/// A message also takes the changes that are due within this time, because one fault causes several problems, seconds apart.
+const GROUPING_MARGIN: Duration = Duration::from_secs(20);
+
+pub(super) struct Facts<'a> {
+    pub(super) me: &'a MemberName,
+    /// `None` while this member cannot read the store.
+    pub(super) cluster: Option<&'a Cluster>,
+    /// The problems of this member, which its key may not have.
+    pub(super) own: &'a [Problem],
+    pub(super) now: Instant,
+    pub(super) wall: Timestamp,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum News {
+    Leader {
+        from: NotifiedLeader,
+        to: MemberName,
+    },
+    Problems(Vec<Event>),
+}
+
+/// A problem's id and member.
+type Key = (String, String);
+
+#[derive(Default)]
+pub(super) struct Chooser {
+    pub(super) sent: Notified,
+    found_since: BTreeMap<Key, Instant>,
+    gone_since: BTreeMap<Key, Instant>,
+    last_leader: Option<MemberName>,
+}
+
+impl Chooser {
+    /// Returns what this member must send now, and the entries to merge into [`Chooser::sent`] after the delivery.
+    pub(super) fn next(&mut self, facts: &Facts<'_>) -> Option<(News, Notified)> {
+        let members = facts.cluster.iter().flat_map(|it| &it.members);
+        for record in members.filter_map(|it| it.data.notified.as_ref()) {
+            self.sent.merge(record, facts.wall);
+        }
+        let problems = facts.problems();
+        self.track(facts, &problems);
+        if !facts.is_sender() {
+            return None;
+        }
+        (self.leader_news(facts)).or_else(|| self.problem_news(facts, &problems))
+    }
+
+    /// Updates since when each problem exists, and since when each open one is gone.
+    fn track(&mut self, facts: &Facts<'_>, problems: &[Problem]) {
+        let has_lost_host = problems.iter().any(causes::is_lost_host);
+        let is_news = |it: &&Problem| {
+            it.severity != Severity::Acknowledged
+                && !(has_lost_host && causes::follows_lost_host(it))
+        };
+        let found = problems.iter().filter(is_news);
+        let found = found.map(|it| (it.id.clone(), it.member.clone()));
+        let found = continued(&self.found_since, found, facts.now);
+        match facts.cluster {
+            Some(_) => self.found_since = found,
+            // A store that fails now and then must not keep the other members' problems young.
+            None => self.found_since.extend(found),
+        }
+
+        if self.last_leader.as_ref() != facts.leader() {
+            self.last_leader = facts.leader().cloned();
+            self.gone_since.clear();
+        }
+        let gone = self.sent.problems.iter().filter(|entry| {
+            entry.state != NotifiedState::Ended
+                && !problems.iter().any(|it| entry.is_about(it))
+                && facts.would_show(entry)
+        });
+        let gone = gone.map(|it| (it.id.clone(), it.member.clone()));
+        self.gone_since = continued(&self.gone_since, gone, facts.now);
+    }
+
+    fn leader_news(&mut self, facts: &Facts<'_>) -> Option<(News, Notified)> {
+        let (to, from) = (facts.leader()?.clone(), self.sent.leader.clone());
+        let leader = Some(NotifiedLeader {
+            at: facts.later_than(from.as_ref().map(|it| it.at)),
+            name: to.clone(),
+        });
+        let Some(from) = from else {
+            self.sent.leader = leader;
+            return None;
+        };
+        let problems = Vec::new();
+        (from.name != to).then_some((News::Leader { from, to }, Notified { leader, problems }))
+    }
+
+    fn problem_news(&self, facts: &Facts<'_>, problems: &[Problem]) -> Option<(News, Notified)> {
+        let starts = problems.iter().filter_map(|it| self.start(facts, it));
+        let ends = (self.sent.problems.iter()).filter_map(|it| self.end(facts, it));
+        let mut changes: Vec<Change> = starts.chain(ends).collect();
+        changes.retain(|it| it.due <= facts.now + GROUPING_MARGIN);
+        changes.iter().find(|it| it.due <= facts.now)?;
+        let (events, problems) = changes.into_iter().map(|it| (it.event, it.entry)).unzip();
+        let leader = None;
+        Some((News::Problems(events), Notified { leader, problems }))
+    }
+
+    /// Returns the start of a problem, unless the operator knows of it with this severity or a higher one.
+    fn start(&self, facts: &Facts<'_>, problem: &Problem) -> Option<Change> {
+        let (id, member) = (problem.id.clone(), problem.member.clone());
+        let since = *self.found_since.get(&(id.clone(), member.clone()))?;
+        let known = self.sent.problems.iter().find(|it| it.is_about(problem));
+        let state = match known {
+            None => NotifiedState::Open,
+            Some(it) if it.state == NotifiedState::Ended => {
+                match facts.wall.duration_since(it.at).unsigned_abs() < RECURRING_END_DELAY {
+                    true => NotifiedState::Recurring,
+                    false => NotifiedState::Open,
+                }
+            }
+            Some(it) if problem.severity < it.severity => it.state,
+            Some(_) => return None,
+        };
+        Some(Change {
+            due: since + START_DELAY,
+            event: Event::Problem {
+                problem: problem.clone(),
+                is_recurring: state == NotifiedState::Recurring,
+            },
+            entry: NotifiedProblem {
+                id,
+                member,
+                severity: problem.severity,
+                state,
+                at: facts.later_than(known.map(|it| it.at)),
+                needs_check: problem.since.is_none() && !causes::is_lost_host(problem),
+            },
+        })
+    }
+
+    fn end(&self, facts: &Facts<'_>, entry: &NotifiedProblem) -> Option<Change> {
+        let (id, member) = (entry.id.clone(), entry.member.clone());
+        let since = *self.gone_since.get(&(id.clone(), member.clone()))?;
+        let delay = match entry.state {
+            NotifiedState::Recurring => RECURRING_END_DELAY,
+            _ => END_DELAY,
+        };
+        let mut members = facts.cluster?.members.iter();
+        let is_present = members.any(|it| slot_name(&it.name) == slot_name(&member));
+        Some(Change {
+            due: since + delay,
+            event: match id == ProblemKind::Stopped.id() && !is_present {
+                true => Event::Left { id, member },
+                false => Event::Resolved { id, member },
+            },
+            entry: NotifiedProblem {
+                state: NotifiedState::Ended,
+                at: facts.later_than(Some(entry.at)),
+                ..entry.clone()
+            },
+        })
+    }
+}
+
+struct Change {
+    due: Instant,
+    event: Event,
+    entry: NotifiedProblem,
+}
+
+/// Returns the start of each key: the known one, or else `now`.
+fn continued(
+    known: &BTreeMap<Key, Instant>,
+    keys: impl Iterator<Item = Key>,
+    now: Instant,
+) -> BTreeMap<Key, Instant> {
+    let with_start = |key| {
+        let start = known.get(&key).copied().unwrap_or(now);
+        (key, start)
+    };
+    keys.map(with_start).collect()
+}
+
+impl Facts<'_> {
+    fn leader(&self) -> Option<&MemberName> {
+        self.cluster?.leader_name()
+    }
+
+    /// The leader sends if it has a command, and otherwise the first member that has one. Without the store, each member sends.
+    fn is_sender(&self) -> bool {
+        let members = self.cluster.iter().flat_map(|it| &it.members);
+        let others = members.filter(|it| it.data.notified.is_some());
+        let names = others.map(|it| &it.name).chain([self.me]);
+        names.min_by_key(|it| (Some(*it) != self.leader(), *it)) == Some(self.me)
+    }
+
+    /// Returns the problems that `list` shows, the absent members, and the findings of the leader's regular check.
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.own.to_vec();
+        if let Some(cluster) = self.cluster {
+            problems.extend(cluster.problems());
+            problems.extend(cluster.absent_members().map(causes::absent));
+            // The check only predicts a loss of the majority. Under the same id, that message would suppress the one about the real loss.
+            let checked = cluster.verdict().into_iter().flat_map(|it| &it.problems);
+            problems.extend((checked.filter(|it| !it.is(ProblemKind::StoreNoMajority))).cloned());
+            problems = cluster.triage(problems);
+        }
+        // The delivery of a message about this problem would end it.
+        problems.retain(|it| !(it.is(ProblemKind::NotifyFails) && *self.me == *it.member));
+        problems
+    }
+
+    /// Returns whether the problem would be reported if it still existed.
+    fn would_show(&self, entry: &NotifiedProblem) -> bool {
+        self.cluster.is_some_and(|cluster| {
+            let slot = slot_name(&entry.member);
+            cluster.leader_member().is_some()
+                && cluster.absent_members().all(|it| it != slot)
+                && (!entry.needs_check || cluster.verdict().is_some())
+        })
+    }
+
+    /// Returns the time for an entry that replaces one of `former`, whose writer's clock may have been ahead.
+    fn later_than(&self, former: Option<Timestamp>) -> Timestamp {
+        let next = former.and_then(|it| it.checked_add(SignedDuration::from_millis(1)).ok());
+        next.map_or(self.wall, |it| it.max(self.wall))
+    }
+}

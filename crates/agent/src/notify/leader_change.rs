@@ -1,0 +1,48 @@
+//! Explains a change of leader from the members' journals, as `primacy why` does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use primacy_client::Remote;
+use primacy_client::history::{LeaderChange, align, summary};
+use primacy_client::observe::journals::journal_of;
+use primacy_model::MemberName;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::overload::unless_overloaded;
+use crate::published::StatusSnapshot;
+
+/// Time before each reading of the journals. The promotion has the hosts to itself until then, and is usually complete.
+const READ_DELAY: Duration = Duration::from_secs(2);
+/// Maximum time to wait until the new leader accepts writes. After that, the message says that it does not.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the summary of the change to `leader` that followed `after`, or nothing if no journal has it.
+pub(super) async fn explain(
+    remote: &Remote,
+    status: &watch::Receiver<Arc<StatusSnapshot>>,
+    leader: &MemberName,
+    after: Timestamp,
+) -> Vec<(&'static str, String)> {
+    let deadline = Instant::now() + PROMOTION_TIMEOUT;
+    loop {
+        sleep(READ_DELAY).await;
+        let cluster = status.borrow().view.clone();
+        let members = cluster.iter().flat_map(|it| &it.members);
+        let requests = join_all(members.map(|it| journal_of(remote, it, None)));
+        let journals = unless_overloaded(requests).await.unwrap_or_default();
+        let (journal, _) = align(journals.into_iter().flatten().collect());
+        let change = LeaderChange::of_journal(&journal)
+            .into_iter()
+            .rfind(|it| it.to.as_ref() == Some(leader) && it.from != it.to && it.ended() >= after);
+        if change.as_ref().is_some_and(|it| !it.is_unfinished()) || Instant::now() >= deadline {
+            let present = status.borrow().view.clone();
+            let present = present.as_deref().filter(|it| it.is_led_by(leader));
+            return change.map_or_else(Vec::new, |it| summary(&it, present, &TimeZone::UTC).into());
+        }
+    }
+}

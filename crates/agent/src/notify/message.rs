@@ -1,0 +1,99 @@
+//! The text and the JSON document of a notification. The fields of the document are an interface.
+
+use itertools::Itertools;
+use primacy_client::escape;
+use primacy_config::local::NotifyFormat;
+use primacy_model::{MemberName, Problem};
+use serde_json::{Value, json};
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Event {
+    Leader {
+        from: MemberName,
+        to: MemberName,
+        /// The questions and answers of `primacy why`. It is empty if no journal has the change.
+        summary: Vec<(&'static str, String)>,
+    },
+    Problem {
+        problem: Problem,
+        is_recurring: bool,
+    },
+    Resolved {
+        id: String,
+        member: String,
+    },
+    /// The cluster has stopped waiting for an absent member.
+    Left {
+        id: String,
+        member: String,
+    },
+    Test,
+}
+
+/// Returns the standard input of the command.
+pub(super) fn render(format: NotifyFormat, scope: &str, sender: &str, events: &[Event]) -> String {
+    let heading = format!("PostgreSQL cluster {scope}, reported by {sender}:");
+    // Each line begins with our own words, because `mail` obeys a line that begins with a tilde or has only a dot.
+    let lines = [heading]
+        .into_iter()
+        .chain(events.iter().flat_map(Event::lines));
+    let text = lines.map(|it| escape::line(&it)).join("\n");
+    match format {
+        NotifyFormat::Text => text + "\n",
+        NotifyFormat::Json => {
+            let events = events.iter().map(Event::document).collect_vec();
+            json!({"text": text, "cluster": scope, "sender": sender, "events": events}).to_string()
+                + "\n"
+        }
+    }
+}
+
+impl Event {
+    fn lines(&self) -> Vec<String> {
+        match self {
+            Event::Leader { from, to, summary } => {
+                let mut lines = vec![format!("The leader has changed from {from} to {to}.")];
+                lines.extend((summary.iter()).map(|(label, answer)| format!("{label}: {answer}")));
+                let unknown = "The cause is unknown. Run `primacy why` on a member.";
+                lines.extend(summary.is_empty().then(|| unknown.to_owned()));
+                lines
+            }
+            Event::Problem {
+                problem,
+                is_recurring,
+            } => {
+                let Problem {
+                    severity, member, ..
+                } = problem;
+                let mut lines = vec![format!("Problem ({severity}) of {member}: {problem}")];
+                let again = "This problem has returned, so its end is reported only after it has been gone for an hour.";
+                lines.extend(is_recurring.then(|| again.to_owned()));
+                lines
+            }
+            Event::Resolved { id, member } => {
+                vec![format!(
+                    "Resolved: the problem [{id}] of {member} has ended."
+                )]
+            }
+            Event::Left { id, member } => vec![format!(
+                "The member {member} has not returned. The cluster no longer waits for it, because it was removed with `primacy forget`, \
+                 or has been absent for member_slots_ttl [{id}]"
+            )],
+            Event::Test => vec!["This is a test of notify.command.".to_owned()],
+        }
+    }
+
+    fn document(&self) -> Value {
+        match self {
+            Event::Leader { from, to, .. } => json!({"type": "leader", "from": from, "to": to}),
+            Event::Problem { problem: it, .. } => {
+                json!({"type": "problem", "id": it.id, "member": it.member, "severity": it.severity, "text": it.text})
+            }
+            Event::Resolved { id, member } => {
+                json!({"type": "resolved", "id": id, "member": member})
+            }
+            Event::Left { id, member } => json!({"type": "left", "id": id, "member": member}),
+            Event::Test => json!({"type": "test"}),
+        }
+    }
+}
