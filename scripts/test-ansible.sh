@@ -47,9 +47,9 @@ play() {
     ANSIBLE_HOME=$work/ansible ANSIBLE_SSH_CONTROL_PATH_DIR=$(mktemp -dp "$work" XXX) ANSIBLE_PIPELINING=1 \
         nsenter --target "$(< "$work/switch/pid")" --net ansible-playbook -vvv --diff --inventory "$files/inventory.yml" "$files/playbook.yml" \
         --user root --private-key "$work/key" --ssh-common-args "-F /dev/null -o UserKnownHostsFile=$work/known_hosts" \
-        -e "primacy_package=$package" -e ansible_python_interpreter=/usr/bin/python3 "$@" < /dev/null > "$work/log" 2>&1 || code=$?
+        -e "@$work/variables.yml" -e "primacy_package=$package" -e ansible_python_interpreter=/usr/bin/python3 "$@" < /dev/null > "$work/log" 2>&1 || code=$?
     grep -A 5 '^PLAY RECAP' "$work/log" >&2
-    ! grep -qE -- '-----BEGIN|primacy-invitation|repo1-path=' "$work/log" || fail "the output contains an invitation, a key, or pgbackrest.conf"
+    ! grep -qE -- '-----BEGIN|primacy-invitation|repo1-path=|TOKEN' "$work/log" || fail "the output contains an invitation, a key, or another secret"
     return "$code"
 }
 must_play() {
@@ -77,6 +77,7 @@ whole() {
 
 say "four empty hosts, of which pg3 is smaller"
 dpkg-deb --extract "$package" "$work/package"
+echo "primacy_notify_command: \"cat >> '/srv/backups/notifications' # TOKEN\"" > "$work/variables.yml"
 prepare_image
 start_network
 inside ip address add 10.0.0.1/24 dev lan
@@ -89,6 +90,8 @@ say "the first run creates the cluster"
 must_play
 [[ $(for host in pg1 pg2 pg3; do query "$host" 'SHOW shared_buffers'; done | xargs) == '256MB 256MB 128MB' ]] || fail "the members are not tuned"
 on app systemctl is-active --quiet primacy-witness
+on pg1 primacy test-notification
+[[ $(grep -c 'This is a test' "$work/backups/notifications") == 3 ]] || fail "the members have not sent their test messages"
 system=$(query pg1 'SELECT system_identifier FROM pg_control_system()')
 leader=$(on pg1 primacy dsn --format json | grep -o 'pg[1-3]')
 query "$leader" "CREATE USER app PASSWORD 'secret'"

@@ -8,3 +8,5 @@ primacy_init_options: []
 primacy_pgbackrest_conf: ""
 primacy_backup_time: "03:00"
 primacy_restore_test_day: ""
+primacy_notify_command: ""
+primacy_notify_format: text

@@ -41,6 +41,10 @@
       loop_control:
         loop_var: primacy_role
 
+    - name: Turn notifications on
+      ansible.builtin.import_tasks: notify.yml
+      when: inventory_hostname in primacy_hosts.member and primacy_notify_command | length > 0
+
     - name: Find the leader again, because copies can take hours
       ansible.builtin.import_tasks: leader.yml
       vars:
