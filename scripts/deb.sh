@@ -25,6 +25,8 @@ primacy=$root/usr/bin/primacy
 install -d "$root/DEBIAN"
 install -D -m 755 -t "$root/usr/share/patroni" packaging/debian/pg_{create,clone}cluster_patroni
 install -m 755 packaging/debian/pg_createconfig_patroni "$root/usr/bin"
+install -D -m 644 packaging/debian/needrestart.conf "$root/etc/needrestart/conf.d/primacy.conf"
+echo /etc/needrestart/conf.d/primacy.conf > "$root/DEBIAN/conffiles"
 # For postinst.
 install -D -m 644 -t "$root/usr/share/primacy/units" "$root"/usr/lib/systemd/system/patroni*.service
 install -m 644 packaging/debian/copyright "$root/usr/share/doc/primacy/copyright"

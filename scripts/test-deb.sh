@@ -15,8 +15,8 @@ package=$(realpath "${1:?which package?}")
 use_machine one
 export ADDRESSES="10.0.0.11/24 10.0.0.12/24 10.0.0.13/24"
 
-chroot "$root" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends pgbackrest > "$work/seen" 2>&1 ||
-    fail "pgBackRest was not installed: $(cat "$work/seen")"
+chroot "$root" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends pgbackrest needrestart > "$work/seen" 2>&1 ||
+    fail "pgBackRest and needrestart were not installed: $(cat "$work/seen")"
 
 say "a machine with systemd"
 boot /lib/systemd/systemd
@@ -57,6 +57,18 @@ inside systemctl start primacy-console
 wait_for 30 "the console" inside sh -c 'journalctl -u primacy-console | grep -q "The console is at"'
 inside systemctl reload primacy-console
 wait_for 30 "its reload" inside sh -c 'journalctl -u primacy-console | grep -q "were reloaded"'
+
+say "after an update of a library, needrestart restarts the console, and defers the other services"
+pids() {
+    inside systemctl show --property MainPID --value "$@" | xargs
+}
+# The unit of the second member is not ours.
+echo '$nrconf{override_rc}{qr(^two)} = 0;' > "$root/etc/needrestart/conf.d/two.conf"
+before=$(pids primacy{,-router,-witness}) console=$(pids primacy-console)
+inside sh -ec 'library=$(realpath /usr/lib/*/libgcc_s.so.1); cp -p $library $library.new; mv $library.new $library
+needrestart -l -r a' > "$work/seen" 2>&1
+[[ $(pids primacy{,-router,-witness}) == "$before" && $(pids primacy-console) != "$console" ]] || fail "$(< "$work/seen")"
+[[ $(sed -n '/being deferred/,$p' "$work/seen" | grep -cE 'primacy(-router|-witness)?.service') == 3 ]] || fail "$(< "$work/seen")"
 inside systemctl stop primacy-console
 
 say "the router is replaced by a new process, and all keys are changed"
