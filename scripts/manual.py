@@ -21,8 +21,8 @@ Each host is a set of namespaces on this machine: pg1, pg2, and pg3 at 10.0.0.11
 A following block marked `text` is the expected output. Numbers, the order of lines, and which host has which role may differ. Packages
 and services are stand-ins: `apt install` copies the files of a package, and `systemctl` runs the command of a unit.
 `make test-deb` tests the real ones. In an output, a line `...` stands for any other lines. The content of /mnt/moment replaces the
-example of a time, and the commands can use tests/manual/functions.sh. A server on the host `client` replaces the example of a chat,
-and writes its messages to /mnt/notifications.
+example of a time, and the commands can use tests/manual/functions.sh. A server on the host `client` replaces the examples of a chat
+and of a mail server, and writes their messages to /mnt/notifications.
 
 With --serve, there is no page. A program requests hosts on the standard input: see testing/testkit/src/hosts. These hosts
 restart a failed service as its unit says. With --disks, a power cut loses their unsynced writes, and /var/lib/postgresql is a mount.
@@ -55,7 +55,8 @@ TIMEOUT = 90
 BOOT_SECONDS = 20
 
 EXAMPLE_TIME = "2026-01-31 14:30+01"
-EXAMPLE_CHAT = "https://chat.example.com"
+CHAT_PORT = "8065"
+EXAMPLE_RECEIVERS = {"https://chat.example.com": f"http://{HOSTS['client']}:{CHAT_PORT}", "smtp://mail.example.com": f"smtp://{HOSTS['client']}"}
 
 # A block ends at its first failed command, which may print nothing itself.
 NAME_FAILURE = """trap 'echo "FAILED in line $((LINENO - 1)) of the block: $BASH_COMMAND" >&2' ERR; """
@@ -110,7 +111,7 @@ class Hosts:
         self.tools = WORK / "tools"
         self.installed = self.tools / "package"
         self.former = None
-        self.chat = None
+        self.receiver = None
         self.is_in_set_up = True
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", WORK], check=True)
         self.installed.mkdir(parents=True)
@@ -194,20 +195,20 @@ class Hosts:
         environment["BASH_ENV"] = str(WORK / "functions.sh")
         if (WORK / "moment").exists():
             commands = commands.replace(EXAMPLE_TIME, (WORK / "moment").read_text().strip())
-        if EXAMPLE_CHAT in commands:
-            commands = commands.replace(EXAMPLE_CHAT, self.start_chat())
+        for example, receiver in EXAMPLE_RECEIVERS.items():
+            if example in commands:
+                self.start_receiver()
+                commands = commands.replace(example, receiver)
         enter = [] if name == "workstation" else self.command(name)
         return subprocess.run(enter + ["bash", "-ec", f"cd {WORK}\n{commands}"], env=environment, stdin=subprocess.DEVNULL,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
-    def start_chat(self):
-        address, port = HOSTS["client"], "8065"
-        if not self.chat:
+    def start_receiver(self):
+        if not self.receiver:
             enter = ["nsenter", "--target", self.processes["client"][1], "--net"]
-            self.chat = subprocess.Popen([*enter, ROOT / "scripts/manual_webhook.py", address, port, WORK / "notifications"],
-                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            wait_for("the chat", lambda: port in self.execute("client", "ss -ltn").stdout)
-        return f"http://{address}:{port}"
+            self.receiver = subprocess.Popen([*enter, ROOT / "scripts/manual_receiver.py", HOSTS["client"], CHAT_PORT, WORK / "notifications"],
+                                             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            wait_for("the receiver of notifications", lambda: CHAT_PORT in self.execute("client", "ss -ltn").stdout)
 
     def leader(self):
         found = []

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Failover, StoreKind, TestCluster, wait_until};
+use primacy_testkit::{ClusterBuilder, Failover, StoreKind, TestCluster, wait_until};
 use serde_json::{Value, json};
 
 /// Maximum time until a message arrives. The end of a problem is sent after a minute, and a delivery is retried after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Starts members whose command appends to the file `messages`. It hangs while the file `hang` exists.
-async fn start() -> Result<TestCluster> {
-    let builder = crate::cluster(StoreKind::Embedded).failover(Failover::Fast);
+async fn start(builder: ClusterBuilder) -> Result<TestCluster> {
     let cluster = builder.start().await?;
     let directory = cluster.agents[0].dir.display();
     let command = format!(
@@ -85,7 +84,8 @@ mod quick {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_failover_gives_one_message() -> Result<()> {
-        let mut cluster = start().await?;
+        let mut cluster =
+            start(crate::cluster(StoreKind::Embedded).failover(Failover::Fast)).await?;
         cluster.control_ok(&["test-notification"]).await?;
         wait_for(&cluster, 3, "type", "test").await?;
         let old = cluster.wait_fast_failover().await?;
@@ -111,7 +111,7 @@ mod quick {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_that_hangs_delays_no_failover_and_is_retried() -> Result<()> {
-    let mut cluster = start().await?;
+    let mut cluster = start(crate::cluster(StoreKind::Embedded).failover(Failover::Fast)).await?;
     let [hang, hanging] = ["hang", "hanging"].map(|it| cluster.agents[0].dir.join(it));
     std::fs::write(&hang, "")?;
     let old = cluster.wait_fast_failover().await?;
@@ -156,7 +156,7 @@ async fn a_command_that_hangs_delays_no_failover_and_is_retried() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_send_only_their_changes_of_leader() -> Result<()> {
-    let mut cluster = start().await?;
+    let mut cluster = start(crate::cluster(StoreKind::Embedded).steady()).await?;
     let unknown = json!({"it's \"$(odd)\"\n~!key": 1});
     cluster.agents[0].send("PATCH", "/config", &unknown).await?;
     let text = wait_for(&cluster, 1, "id", "config.no-effect").await?;
