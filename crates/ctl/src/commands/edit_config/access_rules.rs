@@ -137,6 +137,11 @@ impl Rule {
                 return Err("its address needs a valid mask, such as /32 for one IPv4 host");
             }
         }
+        if at(3).contains('/') && method == 4 && !is_numeric(host) {
+            return Err(
+                "only an IP address can have a mask. Correct the address, or give a host name without a mask",
+            );
+        }
         let kind = at(0).to_owned();
         let authentication = fields.split_off(method);
         if authentication[1..]
@@ -193,6 +198,16 @@ fn word(field: Option<&Field>) -> &str {
     field.and_then(|it| it.first()).map_or("", |it| &it.text)
 }
 
+/// Returns whether PostgreSQL may read the host as an IP address. It also accepts short forms such as `10.0.0`, and the zone of an IPv6 address.
+fn is_numeric(host: &str) -> bool {
+    let address = host.split_once('%').map_or(host, |it| it.0);
+    let numbers = host.split('.').map(|it| it.parse::<u32>().ok());
+    let numbers: Vec<u32> = numbers.collect::<Option<_>>().unwrap_or_default();
+    address.parse::<IpAddr>().is_ok()
+        || (1..4).contains(&numbers.len())
+        || numbers.len() == 4 && numbers.iter().all(|it| *it <= 255)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,6 +231,8 @@ mod tests {
             "local all all peer\nlocal all all md5",
             "hostgssenc all /^a all oauth issuer=x scope=\"a b\"",
             "include_dir rules",
+            "host all all 10.0.0/24 md5",
+            "host all all fe80::1%eth0/64 md5",
         ] {
             assert!(Rule::parse(line).is_ok(), "{line}");
         }
@@ -228,6 +245,11 @@ mod tests {
         for (line, expected) in [
             ("host all all 10.0.1.5 md5", Some("valid mask")),
             ("host all all 10.0.1.5/33 md5", Some("valid mask")),
+            (
+                "host all all reports.example/32 md5",
+                Some("only an IP address"),
+            ),
+            ("host all all 10.0.0.256/32 md5", Some("only an IP address")),
             ("\"host all all all md5\"", Some("without quotes")),
             ("host all all all scram-sha256", Some("a method")),
             ("local all all all md5", Some("a method")),
