@@ -338,7 +338,8 @@ fn lacks_quorum(
     (able.len() < needed).then(|| {
         let unable = unable.into_iter().join(", ");
         format!(
-            "the store would have {} members, of which {needed} must work, but these do not respond or have not caught up: {unable}",
+            "the store would have {} members, of which {needed} must work, but these do not respond or have not caught up: {unable}. \
+             Start them, or remove them before this change",
             after.len())
     })
 }

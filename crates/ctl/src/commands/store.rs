@@ -188,6 +188,21 @@ fn is_generated(context: &Context) -> Result<bool, Failure> {
     Ok(matches!(context.store_section()?, DcsSection::Raft(it) if it.is_generated()))
 }
 
+/// Fails if too few voters respond for any change. During an election, the change itself waits.
+fn require_quorum(majority: &Majority) -> Result<(), Failure> {
+    let members = majority.members.iter();
+    let silent = members.filter(|it| it.state == StoreMemberState::Silent);
+    let silent = silent.map(|it| &it.address).collect_vec();
+    if !silent.is_empty() && majority.members.len() - silent.len() < majority.needed() {
+        refuse!(
+            "the voting members cannot be changed, because the embedded store has lost its quorum: there is no response from {}. \
+             First start the agents or witnesses on these hosts. If they have failed permanently, use `primacy store recover` instead",
+            silent.iter().join(", ")
+        );
+    }
+    Ok(())
+}
+
 /// `store members add` and `store members remove`.
 async fn change_members(
     context: &mut Context,
@@ -199,7 +214,9 @@ async fn change_members(
         .to_lowercase();
     let client = embedded(context)?;
     let deadline = Instant::now() + STATUS_TIMEOUT;
-    let members = client.overview(deadline).await.majority.members;
+    let majority = client.overview(deadline).await.majority;
+    require_quorum(&majority)?;
+    let members = majority.members;
     let member = members.iter().find(|member| member.address == address);
     let change = change(address.clone());
     match (&change, member.map(|member| member.state)) {
