@@ -168,6 +168,8 @@ def systemctl(arguments):
     if command == "default":
         boot()
     for unit in (f"{unit}.service" for unit in units if not unit.endswith(".timer")):
+        if command == "is-active" and not running(unit) or command == "is-enabled" and not (ENABLED / unit).exists():
+            sys.exit(3)
         if command == "enable":
             ENABLED.mkdir(parents=True, exist_ok=True)
             (ENABLED / unit).touch()

@@ -64,7 +64,8 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     let (scope, name) = (record.invitation.cluster.scope.clone(), record.name.clone());
     if record.stage > Stage::Installed {
         return context.print(format!(
-            "This host is already the member {name} of {scope}.\nNothing changed."
+            "This host is already the member {name} of {scope}.\n{}Nothing changed.",
+            layout.stopped_notice().await
         ));
     }
     if record.stage == Stage::New {

@@ -78,9 +78,9 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         }
     }
     // New certificates go to all hosts, so they do not show that the operator has given up this host's volume.
-    let has_created = !is_renewal
-        && !context.options.is_set("rekey")
-        && layout.provide_lost_directories(&record.invitation.cluster, &progress)?;
+    let is_plain = !is_renewal && !context.options.is_set("rekey");
+    let has_created =
+        is_plain && layout.provide_lost_directories(&record.invitation.cluster, &progress)?;
     let has_disabled = service::disable_others(&progress, &layout, &record).await?;
     let (is_repeated, has_data) = (layout.config().exists(), has_standby(&layout, &record));
     if !is_repeated {
@@ -104,8 +104,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
             copy.display()
         ));
     }
+    let may_start = is_plain && layout.root.is_none() && !context.options.is_set("no-start");
     match record.stage {
         Stage::Rekeying => return rekey::install(context, &layout, &mut record).await,
+        // A service that the operator has stopped for another reason stays so, because playbooks repeat this command.
+        Stage::Finished
+            if may_start && (has_created || was_removed(context, &layout, &record).await) => {}
         Stage::Finished => {
             let has_site = context.options.text("site").is_some() && layout.role != Role::Router;
             let has_moved_votes = has_site && settle_again(context, &layout, &record).await?;
@@ -113,9 +117,12 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
                 || has_disabled
                 || has_moved_votes
                 || before != Some(layout.installed(&record));
-            return context.print(match has_changed {
-                true => "This host has joined before, and is now up to date.",
-                false => "This host has joined before.\nNothing changed.",
+            let notice = layout.stopped_notice().await;
+            return context.console.write(&match has_changed {
+                true => format!(
+                    "This host has joined before, and its files are now up to date.\n{notice}"
+                ),
+                false => format!("This host has joined before.\n{notice}Nothing changed.\n"),
             });
         }
         _ => progress.step(format!(
@@ -134,6 +141,14 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
     record.former_addresses.clear();
     record.save(&layout, Stage::Finished)?;
     context.console.write(&result)
+}
+
+/// Returns whether the operator has disabled this host's service, and has run `forget` for it.
+async fn was_removed(context: &mut Context, layout: &Layout, record: &Record) -> bool {
+    layout.role != Role::Router
+        && layout.systemctl(&["is-enabled"]).await.is_err()
+        && layout.load(context).is_ok()
+        && votes::is_unknown(context, record).await.unwrap_or(false)
 }
 
 /// Settles the votes for this host's site, and returns whether the voters have changed.

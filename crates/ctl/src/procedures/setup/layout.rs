@@ -146,6 +146,21 @@ impl Layout {
         }
     }
 
+    /// Returns a line that says how to start the service if it does not run, and otherwise an empty text.
+    pub(super) async fn stopped_notice(&self) -> String {
+        if self.root.is_some() || self.systemctl(&["is-active"]).await.is_ok() {
+            return String::new();
+        }
+        let unit = self.unit();
+        let timer = match self.role {
+            Role::Member => " primacy-backup.timer",
+            Role::Router | Role::Witness => "",
+        };
+        format!(
+            "The service {unit} does not run on this host. To start it, run `systemctl enable --now {unit}{timer}`.\n"
+        )
+    }
+
     pub(super) async fn systemctl(&self, arguments: &[&str]) -> Result<(), Failure> {
         let mut command = Command::new("systemctl");
         command.args(arguments).arg(self.unit());

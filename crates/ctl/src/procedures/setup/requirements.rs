@@ -195,8 +195,9 @@ pub(super) fn examine_host(
     } = invitation;
     if layout.config().exists() {
         obstacles.add(format!(
-            "{} exists, and neither `primacy init` nor `primacy join` wrote it. Move it away if it is not in use",
-            layout.config().display()
+            "{} exists, but {} has no record of `primacy init` or `primacy join`. If the file is not in use, for example because this host was removed from its cluster, move it away",
+            layout.config().display(),
+            layout.tls.display()
         ));
     }
     let data = (*role == Role::Member).then(|| layout.data(cluster));

@@ -173,7 +173,8 @@ pub(super) async fn join(context: &mut Context, site: SecondSite) -> Result<(), 
         (Some(known), _) if known.stage > Stage::Installed => {
             return match (has_same_keys, context.options.is_set("rekey")) {
                 (true, _) if known.stage == Stage::Finished => context.print(format!(
-                    "This host is already a member of {scope}.\nNothing changed."
+                    "This host is already a member of {scope}.\n{}Nothing changed.",
+                    layout.stopped_notice().await
                 )),
                 (_, true) => rekey::follow(context, &layout, known, site.lasting).await,
                 (_, false) => refuse!(

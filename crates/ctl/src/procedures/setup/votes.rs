@@ -27,6 +27,14 @@ pub(super) async fn reuse_address(context: &Context, record: &Record) -> Result<
     .await?)
 }
 
+/// Returns whether the store knows other hosts, and not this one.
+pub(super) async fn is_unknown(context: &Context, record: &Record) -> Result<bool, Failure> {
+    let invitation = &record.invitation;
+    let address = voters::address(&invitation.address, invitation.cluster.store_port);
+    let roster = Roster::read(&*embedded(context)?.store(), store_deadline()).await?;
+    Ok(!roster.hosts.is_empty() && roster.hosts.iter().all(|it| it.address != address))
+}
+
 /// Returns whether the store survives the loss of a voter.
 pub(super) async fn settle(
     context: &Context,
@@ -79,7 +87,14 @@ pub(super) async fn settle(
     let chosen = seats.choose();
     if own.is_witness && chosen.len() > 1 && chosen.iter().all(|it| it.host.address != own.address)
     {
-        Progress::of(context).step("This witness has no vote. It gets one if another site has two, and --site names a new one.");
+        let count = chosen.len();
+        let mut text = format!(
+            "This witness is not a voting member, because {count} hosts vote already. It gets a vote when you remove one of them."
+        );
+        if chosen.iter().any(|it| it.host.site.is_some()) {
+            text += " It also gets a vote if another availability zone has two voting members, and --site names a zone that has none.";
+        }
+        Progress::of(context).step(text);
     }
     Ok(chosen.len() > 1)
 }

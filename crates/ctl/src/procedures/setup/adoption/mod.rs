@@ -111,7 +111,8 @@ pub(super) async fn run(
             return certificate::give_up(context, layout, record).await;
         }
         return context.print(format!(
-            "This host is already the member {name} of {scope}.\nNothing changed."
+            "This host is already the member {name} of {scope}.\n{}Nothing changed.",
+            layout.stopped_notice().await
         ));
     };
     if context.options.is_set("dry-run") {
