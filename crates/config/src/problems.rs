@@ -176,6 +176,10 @@ pub fn open_api(config: &crate::LocalConfig) -> Option<Problem> {
 /// Returns the problem of a store with an even number of members.
 pub fn of_store_size(members: usize, is_embedded: bool) -> Option<Problem> {
     let (store, addition) = match is_embedded {
+        true if members > 2 => (
+            "the embedded store",
+            "a witness or another host as a voting member, or remove one",
+        ),
         true => ("the embedded store", "a witness"),
         false => ("the store", "a member"),
     };

@@ -143,7 +143,7 @@ impl Facts<'_> {
             true => "Run",
             false => "The agents move them by themselves. If that takes more than a minute, run",
         };
-        let text = format!(
+        let mut text = format!(
             "the votes in the store are on {}, and should be on {}. {run} {commands}",
             seats.voters().map(|it| it.host.label()).join(", "),
             seats
@@ -153,6 +153,20 @@ impl Facts<'_> {
                 .sorted()
                 .join(", ")
         );
+        // The operator may be halfway from three voters to five.
+        let count = seats.voters().count();
+        let spare = seats
+            .all
+            .iter()
+            .find(|it| it.state.is_none() && it.responds);
+        if let Some(spare) = spare.filter(|_| seats.recorded == Some(count) && count > seats.goal())
+        {
+            text += &format!(
+                ". To have {} voting members instead, run `primacy store members add {}`",
+                count + 1,
+                quoted(&spare.host.address)
+            );
+        }
         problems.push(Problem::new(kind, Problem::STORE, text));
     }
 }

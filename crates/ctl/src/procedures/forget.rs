@@ -121,7 +121,11 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         false => format!("{name} is forgotten."),
     })?;
     if context.has_own_authorities() {
-        context.print("Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.")?;
+        let is_member = has_slot || seats.all.iter().any(|it| it.leaves && !it.host.is_witness);
+        context.print(match is_member {
+            true => "Its host can still log in as the superuser. Delete /etc/primacy/tls and pgbackrest.conf there, or run `primacy rekey`.",
+            false => "Its host can still read and write the embedded store. Delete /etc/primacy/witness-tls there, or run `primacy rekey`.",
+        })?;
     }
     Ok(())
 }
