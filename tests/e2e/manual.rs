@@ -54,6 +54,11 @@ async fn notifications_to_a_webhook_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn returns_of_hosts_and_of_an_uninstalled_server_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/returns.md"], false).await
+}
+
+#[tokio::test]
 async fn repetitions_exit_codes_and_prometheus_as_root() -> Result<()> {
     follow(&["tests/manual/scripts.md"], false).await
 }
