@@ -42,7 +42,11 @@ pub(super) async fn explain(
         if change.as_ref().is_some_and(|it| !it.is_unfinished()) || Instant::now() >= deadline {
             let present = status.borrow().view.clone();
             let present = present.as_deref().filter(|it| it.is_led_by(leader));
-            return change.map_or_else(Vec::new, |it| summary(&it, present, &TimeZone::UTC).into());
+            return change.map_or_else(Vec::new, |it| {
+                let mut answers = summary(&it, present, &TimeZone::UTC);
+                answers[0].0 = "When (UTC)";
+                answers.into()
+            });
         }
     }
 }
