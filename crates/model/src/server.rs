@@ -1,6 +1,5 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use jiff::Timestamp;
 
@@ -51,7 +50,7 @@ pub struct Observation {
     /// The files of a running server that differ from what the agent has written.
     pub changed_files: Vec<ChangedFile>,
     /// When `ALTER SYSTEM` has last written `postgresql.auto.conf`.
-    pub altered_at: Option<SystemTime>,
+    pub altered_at: Option<Timestamp>,
     /// The watchdog device is there and writable.
     pub watchdog_usable: bool,
     /// The results of the background probes.

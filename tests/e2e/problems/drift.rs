@@ -243,7 +243,8 @@ async fn a_leader_without_a_usable_control_file_gives_up_lock_and_address() -> R
     let builder = members(3).postgresql("callbacks", callbacks);
     let cluster = builder.failover(Failover::Lease).start().await?;
     let writer = cluster.writer().await?;
-    let damages: [(fn(&Path) -> std::io::Result<()>, bool, &str); 4] = [
+    type Damage = fn(&Path) -> std::io::Result<()>;
+    let damages: [(Damage, bool, &str); 4] = [
         (|it| fs::remove_file(it), false, "no global/pg_control"),
         (|it| fs::write(it, [0; 8192]), true, "pg_control"),
         (|it| fs::write(it, [0x5a; 8192]), true, "pg_control"),

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_model::{
@@ -50,7 +50,7 @@ struct Files {
     newer_copy: bool,
     former_primary: bool,
     asked_to_promote: bool,
-    altered_at: Option<SystemTime>,
+    altered_at: Option<jiff::Timestamp>,
     /// Free bytes on the disk of `pg_wal`.
     free_for_wal: Option<u64>,
 }
@@ -285,7 +285,8 @@ fn read_files(settings: &Settings, last: Option<PostmasterIdentity>) -> Files {
             .join(AUTO_CONF)
             .metadata()
             .and_then(|it| it.modified()))
-        .ok(),
+        .ok()
+        .and_then(|it| it.try_into().ok()),
         free_for_wal: Some(archive::free(&data_dir.join("pg_wal")).unwrap_or(0)),
     }
 }
