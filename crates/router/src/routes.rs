@@ -29,10 +29,19 @@ pub(crate) enum Order {
     Drain { round: u64 },
     /// Move at the next boundary. A session that cannot move stays, unless `lags` is set.
     Leave { lags: bool },
+    /// Move at the next boundary, and ask the server nothing: it is silent. A session that cannot move is held.
+    Escape,
     /// Write nothing more: the server has stopped or was deposed. This order is final.
     Gone,
     /// Close at the next boundary: the router is stopping, or a restore replaces the data.
     Close,
+}
+
+impl Order {
+    /// Returns whether it is useless to wait for a response of the server.
+    pub(crate) fn is_unresponsive(self) -> bool {
+        matches!(self, Self::Escape | Self::Gone)
+    }
 }
 
 /// A server for a session.

@@ -1,14 +1,15 @@
 //! The read port: which servers it uses, and how its sessions move between them.
 
 use anyhow::{Result, ensure};
-use primacy_testkit::{Router, StoreKind, sql, wait_until};
+use primacy_testkit::{Router, Signal, StoreKind, processes, sql, wait_until};
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::SOON;
 use super::topology::{server_port, wait_metric};
+use super::wire::{Wire, change, expect};
+use super::{SOON, wait_true};
 
 /// Sends requests until the session runs on the server at `port`. No request may fail.
 async fn wait_on(session: &Client, port: u16) -> Result<()> {
@@ -81,6 +82,57 @@ async fn sessions_use_the_replicas_that_are_current() -> Result<()> {
 
     sql::execute(port(other), "SELECT pg_wal_replay_resume()").await?;
     wait_on(session, port(other)).await?;
+    cluster.pass();
+    Ok(())
+}
+
+/// The replica's kernel still acknowledges packets, so no connection ever fails.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_leave_a_replica_that_stands_still() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).steady();
+    let mut cluster = builder.start().await?;
+    let replicas = cluster.others(cluster.leader().await?);
+    let [lost, healthy] = [0, 1].map(|it| cluster.agents[replicas[it]].postgres_port);
+    let router = Router::start(&cluster).await?;
+    wait_metric(&router, "servers{port=\"read\"", 2.0).await?;
+    let mut others = Vec::new();
+    let mut connect_to = async |port: u16| loop {
+        let mut session = Wire::connect(router.read_port).await?;
+        if session.query("SELECT inet_server_port()").await? == port.to_string() {
+            return anyhow::Ok(session);
+        }
+        others.push(session);
+    };
+    let (mut idle, mut busy, mut pinned, mut bystander) = (
+        connect_to(lost).await?,
+        connect_to(lost).await?,
+        connect_to(lost).await?,
+        connect_to(healthy).await?,
+    );
+    change(&router, &mut idle, &["QSET app.tenant = 'kept'|"]).await?;
+    idle.check("SELECT 1", "1").await?;
+    pinned.check("SELECT setseed(0)", "").await?;
+    busy.send(&["QSELECT pg_sleep(600)|"]).await?;
+    let sleeps = "true FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    wait_true(lost, sleeps).await?;
+
+    let node = cluster.agents[replicas[0]].node();
+    for pid in node.agent.iter().chain(&node.server) {
+        processes::signal(*pid, Signal::SIGSTOP);
+    }
+    wait_metric(&router, "servers{port=\"read\"", 1.0).await?;
+    let place = "SELECT inet_server_port(), current_setting('app.tenant')";
+    idle.check(place, &format!("{healthy} kept")).await?;
+    bystander.check("SELECT 1", "1").await?;
+    ensure!(
+        router.metric("primacy_router_closed").await? == 0.0,
+        "the readers have waited until the router gave the replica up"
+    );
+
+    expect("an open request", &busy.read(b'Z').await?, "?C08007")?;
+    pinned.check("SELECT 1", "!seed").await?;
+    cluster.agents[replicas[0]].kill_node().await?;
+    router.pass()?;
     cluster.pass();
     Ok(())
 }

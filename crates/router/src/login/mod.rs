@@ -302,11 +302,11 @@ impl Identity {
         target.server.trials.note_attempt(self.port);
         let mut orders = target.server.orders(self.port);
         let lost = async {
-            let _ = orders.wait_for(|order| *order == Order::Gone).await;
+            let _ = orders.wait_for(|order| order.is_unresponsive()).await;
         };
         tokio::select! {
             biased;
-            () = lost => Err(Failure::Retry("the server has stopped, or is no longer the primary".into())),
+            () = lost => Err(Failure::Retry("the server has stopped, is unresponsive, or is no longer the primary".into())),
             result = self.connect_when_promoted(router, target) => result,
         }
     }

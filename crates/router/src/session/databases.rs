@@ -1,4 +1,7 @@
 //! Shares the stateful routines of each database among its sessions. One session reads them for all.
+//!
+//! A server can fall silent during a comparison, so a session waits only for a comparison on its own server. Comparisons on different
+//! servers can therefore overlap, and end in any order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,10 +10,11 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 use super::link::{Broken, Conversation};
 use super::routines::Routines;
-use crate::routes::Port;
+use crate::routes::{Port, Server};
 
 /// Time between two comparisons of the fingerprint in a database with active sessions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,12 +52,14 @@ pub(super) struct Database {
     routines: Mutex<Arc<Routines>>,
     /// The number of times that the routines have been read.
     version: AtomicU64,
-    /// The number of successful comparisons.
+    /// The number of successful comparisons, each of which began after the end of the one before.
     comparisons: AtomicU64,
     /// The time of the next comparison, in the milliseconds of the registry.
     due: AtomicU64,
-    /// The beginning of the last successful comparison. The lock is held during one.
-    verified: tokio::sync::Mutex<Option<Instant>>,
+    /// The beginning of the comparison that has confirmed the routines.
+    verified: Mutex<Option<Instant>>,
+    /// A lock for each member's name, which is held during a comparison on that member.
+    comparing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Database {
@@ -79,9 +85,11 @@ impl Database {
         self.due.fetch_update(Relaxed, Relaxed, next).is_ok()
     }
 
-    /// Waits for a comparison that another session is making.
-    pub(super) async fn settle(&self) {
-        drop(self.verified.lock().await);
+    /// Waits for a comparison that another session is making on this server. No other one begins there while the result exists.
+    pub(super) async fn turn(&self, server: &Server) -> OwnedMutexGuard<()> {
+        let name = server.name.clone();
+        let lock = self.comparing.lock().entry(name).or_default().clone();
+        lock.lock_owned().await
     }
 
     /// Makes sure that the routines are at least as new as `since`. The inner error is the server's.
@@ -90,12 +98,12 @@ impl Database {
         since: Instant,
         conversation: &mut Conversation<'_>,
     ) -> Result<Result<(), String>, Broken> {
-        let mut verified = self.verified.lock().await;
-        if verified.is_some_and(|time| time >= since) {
+        let _turn = self.turn(&conversation.link.server).await;
+        if *self.verified.lock() >= Some(since) {
             return Ok(Ok(()));
         }
-        let began = Instant::now();
-        let known = self.routines();
+        let (earlier, began) = (self.comparisons(), Instant::now());
+        let mut routines = self.routines();
         for with_definitions in [false, true] {
             let (fingerprint, definitions) = match Routines::read(
                 conversation.ask(Routines::script(with_definitions)).await?,
@@ -109,22 +117,30 @@ impl Database {
                     return Ok(Err(error));
                 }
             };
-            if fingerprint == known.fingerprint {
+            if fingerprint == routines.fingerprint {
                 break;
             }
             if with_definitions {
                 let analysis = tokio::task::spawn_blocking(move || {
                     Routines::analyze(fingerprint, &definitions)
                 });
-                self.replace(analysis.await.map_err(|_| Broken::Lost)?, &known);
+                routines = Arc::new(analysis.await.map_err(|_| Broken::Lost)?);
             }
         }
-        *verified = Some(began);
-        self.comparisons.fetch_add(1, Release);
+        let mut verified = self.verified.lock();
+        if *verified < Some(began) {
+            *verified = Some(began);
+            self.replace(routines);
+        }
+        let _ = (self.comparisons).compare_exchange(earlier, earlier + 1, Release, Relaxed);
         Ok(Ok(()))
     }
 
-    fn replace(&self, routines: Routines, known: &Routines) {
+    fn replace(&self, routines: Arc<Routines>) {
+        let known = self.routines();
+        if routines.fingerprint == known.fingerprint {
+            return;
+        }
         if routines.implicit != known.implicit && routines.implicit.is_stateful() {
             tracing::warn!(
                 "in database {:?}, a default, policy, or operator can change the session through {:?}. Busy sessions will not survive the loss of a server",
@@ -132,7 +148,7 @@ impl Database {
                 routines.implicit_causes
             );
         }
-        *self.routines.lock() = Arc::new(routines);
+        *self.routines.lock() = routines;
         self.version.fetch_add(1, Relaxed);
     }
 }

@@ -55,12 +55,18 @@ impl Link {
         async move { drop(orders.wait_for(|order| *order == Order::Gone).await) }
     }
 
+    /// Waits until the server is gone, or has been silent for so long that sessions leave it.
+    pub(super) fn unresponsive(&self) -> impl Future<Output = ()> + use<> {
+        let mut orders = self.orders.clone();
+        async move { drop(orders.wait_for(|order| order.is_unresponsive()).await) }
+    }
+
     /// Sends `last`, and ends the session on the server.
     pub(super) async fn close(mut self, last: &[u8]) {
-        let gone = self.gone();
+        let unresponsive = self.unresponsive();
         tokio::select! {
             biased;
-            () = gone => {}
+            () = unresponsive => {}
             _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
                 self.socket.write_all(last).await?;
                 self.socket.shutdown().await?;

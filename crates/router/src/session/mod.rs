@@ -153,6 +153,8 @@ impl End {
 /// Why a session cannot stay on its server.
 enum Halt {
     Lost,
+    /// The server has fallen silent during the router's own exchange, and the session can move without the replies.
+    Silent,
     End(End),
 }
 
@@ -336,6 +338,7 @@ impl Session {
             match step {
                 Ok(()) => {}
                 Err(Halt::Lost) => return Box::pin(self.survive(link, is_planned)).await,
+                Err(Halt::Silent) => break Ok(()),
                 Err(Halt::End(end)) => break Err(end),
             }
         };
@@ -354,9 +357,29 @@ impl Session {
         order: Order,
         since: Instant,
     ) -> Result<bool, Halt> {
+        let can_move = self.tracker.exchange.state.obstacle().is_none();
+        if order == Order::Escape {
+            return Ok(can_move);
+        }
+        let mut orders = link.orders.clone();
+        let escape = async { drop(orders.wait_for(|order| *order == Order::Escape).await) };
         let timeout = self.router.routes.hold_timeout();
-        match tokio::time::timeout(timeout, self.examine(link, order != Order::Relay, since)).await
-        {
+        let result = tokio::select! {
+            biased;
+            // The server can fall silent before the router notices. A session whose state is known then needs no reply.
+            () = escape, if can_move => None,
+            result = tokio::time::timeout(timeout, self.examine(link, order != Order::Relay, since)) => Some(result),
+        };
+        let Some(result) = result else {
+            // Newer routines may have shown an obstacle, and the connection is in the middle of an exchange.
+            return match self.tracker.exchange.state.obstacle() {
+                Some(obstacle) => Err(Halt::End(
+                    self.obstructed(&format!("from {}", link.server.name), obstacle),
+                )),
+                None => Err(Halt::Silent),
+            };
+        };
+        match result {
             Ok(Ok(())) => self.publish(link, Instant::now()),
             Ok(Err(Broken::Lost)) => return Err(Halt::Lost),
             Ok(Err(Broken::Damaged)) | Err(_) => {

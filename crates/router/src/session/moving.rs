@@ -76,12 +76,12 @@ impl Session {
             };
             if let Some((mut link, parameters)) = login {
                 let name = link.server.name.clone();
-                match tokio::time::timeout_at(
-                    deadline.into(),
-                    Box::pin(self.restore(&mut link, parameters, lost_at)),
-                )
-                .await
-                {
+                let unresponsive = link.unresponsive();
+                let restored = tokio::select! {
+                    result = tokio::time::timeout_at(deadline.into(), Box::pin(self.restore(&mut link, parameters, lost_at))) => result,
+                    () = unresponsive => Ok(Err(Halt::Silent)),
+                };
+                match restored {
                     Ok(Ok(())) => {
                         router.sessions.moves.fetch_add(1, Relaxed);
                         return Ok(link);
@@ -93,7 +93,9 @@ impl Session {
                     Ok(Err(Halt::Lost)) => {
                         last_error = Some(format!("{name} ended the connection"))
                     }
-                    Err(_) => last_error = Some(format!("{name} did not restore the session")),
+                    Ok(Err(Halt::Silent)) | Err(_) => {
+                        last_error = Some(format!("{name} did not restore the session"))
+                    }
                 }
                 self.forget_server();
                 tokio::time::sleep(FIRST_RETRY_DELAY).await;
@@ -264,7 +266,8 @@ async fn log_in(
             Some(server) = passing => Target::new(server, port),
         };
         let mut orders = target.server.orders(port);
-        let is_useless = |order: &Order| matches!(order, Order::Gone | Order::Leave { .. });
+        let is_useless =
+            |order: &Order| order.is_unresponsive() || matches!(order, Order::Leave { .. });
         let login = tokio::select! {
             login = identity.log_in(router, &target) => login,
             () = async { drop(orders.wait_for(is_useless).await) } => Err(LoginError::Retry("it is no longer available".into())),

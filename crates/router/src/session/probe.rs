@@ -39,7 +39,7 @@ impl Session {
                 .await?
                 .is_ok();
         } else if is_new && self.database.version() == 0 {
-            self.database.settle().await;
+            drop(self.database.turn(&conversation.link.server).await);
         }
         let comparisons = self.database.comparisons();
         self.routines_version = Some(self.database.version());

@@ -21,6 +21,9 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which sessions wait for a silent replica before they leave it. It outlasts a few lost packets.
 const SILENT_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum silence before a replica counts as crashed, which ends its open requests. It outlasts the stalls of an overloaded host.
+const LOST_REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum time for which a suspect claim is ignored while no other member claims the lock. A deposed leader cannot renew its lease for
 /// this long, but a replica that missed a timeline can become the rightful leader on an older one.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,6 +86,11 @@ impl Member {
 
     fn silent_since(&self) -> Option<Instant> {
         self.run.as_ref()?.silent_since
+    }
+
+    fn is_silent_for(&self, duration: Duration, now: Instant) -> bool {
+        self.silent_since()
+            .is_some_and(|since| now >= since + duration)
     }
 
     /// Returns the drain in effect. A hold ends if the server still runs after the time limit, because the agent may have died.
@@ -259,6 +267,7 @@ impl Topology {
     pub(crate) fn decide(&mut self, now: Instant) -> Plan {
         self.expire_claims(now);
         self.select(now);
+        self.end_lost_replicas(now);
         let primary = self.selection.as_mut().filter(|it| it.is_running);
         if let Some(selection) = primary
             && let Some(run) = self
@@ -273,6 +282,16 @@ impl Topology {
             }
         }
         self.plan(now)
+    }
+
+    /// Ends the runs of replicas that stay silent. The kernel of a server that stands still acknowledges packets, so TCP never gives up.
+    fn end_lost_replicas(&mut self, now: Instant) {
+        let primary = self.primary().cloned();
+        for (name, member) in &mut self.members {
+            if Some(name) != primary.as_ref() && member.is_silent_for(LOST_REPLICA_TIMEOUT, now) {
+                member.end_run();
+            }
+        }
     }
 
     fn expire_claims(&mut self, now: Instant) {
@@ -364,9 +383,7 @@ impl Topology {
             let is_usable = member.is_readable
                 && run.observation.timeline.is_none()
                 && member.drain().is_none()
-                && run
-                    .silent_since
-                    .is_none_or(|since| now < since + SILENT_REPLICA_TIMEOUT)
+                && !member.is_silent_for(SILENT_REPLICA_TIMEOUT, now)
                 && self.primary() != Some(name)
                 && !self.is_foreign(name);
             is_usable.then_some((name, run.lags))
@@ -405,16 +422,20 @@ impl Topology {
                 (false, true) => Order::Hold,
                 (false, false) => Order::Leave { lags: false },
             };
-            let read = match replicas.contains(&name) || (is_primary && replicas.is_empty()) {
+            let serves_reads = replicas.contains(&name) || (is_primary && replicas.is_empty());
+            let read = match serves_reads || member.silent_since().is_some() {
                 true => relay,
                 false => Order::Leave {
                     lags: primary.is_some() && !is_primary && run.lags == Some(true),
                 },
             };
-            let orders = match member.drain().filter(|it| it.phase != DrainPhase::Wait) {
+            let mut orders = match member.drain().filter(|it| it.phase != DrainPhase::Wait) {
                 Some(DrainNotice { round, .. }) => [Order::Drain { round }; 2],
                 None => [write, read],
             };
+            if !serves_reads && member.is_silent_for(SILENT_REPLICA_TIMEOUT, now) {
+                orders[Port::Read as usize] = Order::Escape;
+            }
             for port in [Port::Primary, Port::Read] {
                 let logs_in_early =
                     port == Port::Primary && is_next && member.silent_since().is_none();

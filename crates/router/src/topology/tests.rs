@@ -121,6 +121,7 @@ fn check(port: Port, steps: &[(&[Event], &str)]) {
                     Some(Order::Drain { round: 7 }) => "drain",
                     Some(Order::Leave { lags: false }) => "leave",
                     Some(Order::Leave { lags: true }) => "lags",
+                    Some(Order::Escape) => "escape",
                     None => "gone",
                     Some(order) => panic!("{order:?}"),
                 },
@@ -302,8 +303,12 @@ fn a_silent_server_is_held() {
                 &[Silent("b", true), Silent("c", true)],
                 "leave hold hold []",
             ),
-            (&[Passes(1000)], "relay leave leave [a]"),
-            (&[Silent("c", false)], "leave leave relay [c]"),
+            (&[Passes(1000)], "relay escape escape [a]"),
+            (&[Silent("c", false)], "leave escape relay [c]"),
+            (&[Drains("b", DrainPhase::Hold)], "leave escape relay [c]"),
+            (&[Silent("a", true)], "hold escape relay [c]"),
+            (&[Passes(9000)], "escape gone relay [c]"),
+            (&[Stops("c"), Passes(9000)], "hold gone gone []"),
         ],
     );
 }
