@@ -153,6 +153,18 @@ impl Routes {
         }
     }
 
+    pub(crate) fn is_primary(&self, server: &Server) -> bool {
+        self.state.lock().primary.as_ref() == Some(&server.name)
+    }
+
+    /// Waits until the servers that new sessions of a port may use no longer include this one.
+    pub(crate) async fn dropped_target(&self, port: Port, server: &Arc<Server>) {
+        let mut targets = self.targets[port as usize].subscribe();
+        let is_dropped = |all: &Vec<Arc<Server>>| !all.iter().any(|it| Arc::ptr_eq(it, server));
+        // The sender lives as long as `self`.
+        let _ = targets.wait_for(is_dropped).await;
+    }
+
     /// Waits until the router has no server, and no prospect of one.
     pub(crate) async fn cut_off(&self) {
         // The sender lives as long as `self`.

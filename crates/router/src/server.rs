@@ -114,6 +114,10 @@ impl Server {
         self.orders.iter().any(|it| it.receiver_count() > 0)
     }
 
+    pub(crate) fn has_sessions_of(&self, port: Port) -> bool {
+        self.orders[port as usize].receiver_count() > 0
+    }
+
     /// Records that the server sent bytes. Sessions call it for each read, so it takes no lock and reads no clock.
     pub(crate) fn note_contact(&self) {
         // A store on each call would move the cache line between the threads.

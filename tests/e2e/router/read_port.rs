@@ -1,6 +1,9 @@
 //! The read port: which servers it uses, and how its sessions move between them.
 
+use std::cell::Cell;
+
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
 use primacy_testkit::{Router, Signal, StoreKind, processes, sql, wait_until};
 use serde_json::json;
 use tokio::time::Instant;
@@ -9,7 +12,7 @@ use tokio_postgres::error::SqlState;
 
 use super::topology::{server_port, wait_metric};
 use super::wire::{Wire, change, expect};
-use super::{SOON, wait_true};
+use super::{SOON, start_alone, wait_true};
 
 /// Sends requests until the session runs on the server at `port`. No request may fail.
 async fn wait_on(session: &Client, port: u16) -> Result<()> {
@@ -132,6 +135,120 @@ async fn readers_leave_a_replica_that_stands_still() -> Result<()> {
     expect("an open request", &busy.read(b'Z').await?, "?C08007")?;
     pinned.check("SELECT 1", "!seed").await?;
     cluster.agents[replicas[0]].kill_node().await?;
+    router.pass()?;
+    cluster.pass();
+    Ok(())
+}
+
+async fn connect_many(port: u16, user: &str, count: usize) -> Result<Vec<Wire>> {
+    let mut sessions = Vec::new();
+    for _ in 0..count {
+        sessions.push(Wire::connect_as(port, user, "postgres").await?);
+    }
+    Ok(sessions)
+}
+
+/// Each member has 40 connections, which suffice for the readers or for the writers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_leave_the_connections_of_the_primary_to_writers() -> Result<()> {
+    const READERS: u32 = 25;
+    let builder = crate::cluster(StoreKind::Embedded).steady();
+    let mut cluster = builder.members(2).witness().start().await?;
+    let router = Router::start(&cluster).await?;
+    let (old, new) = (
+        cluster.leader().await?,
+        cluster.synchronous_standby().await?,
+    );
+    let port = cluster.agents[new].postgres_port;
+    sql::execute(router.port, "CREATE USER app PASSWORD 'super secret'").await?;
+    wait_until("the replica on the read port", SOON, async || {
+        let mut reader = Wire::connect_as(router.read_port, "app", "postgres").await?;
+        reader.check("SELECT pg_is_in_recovery()", "t").await
+    })
+    .await?;
+    let mut readers = connect_many(router.read_port, "app", READERS as usize).await?;
+    for (number, reader) in readers.iter_mut().enumerate() {
+        change(&router, reader, &[&format!("QSET app.number = {number}|")]).await?;
+    }
+    let mut writers = connect_many(router.port, "app", 20).await?;
+
+    // The readers' server becomes the primary, and no replica remains.
+    cluster.agents[old].sigterm(SOON).await?;
+    for writer in &mut writers {
+        writer
+            .check("SELECT inet_server_port()", &port.to_string())
+            .await?;
+    }
+
+    // Readers that never rest take turns, and further writers still log in.
+    let is_done = Cell::new(false);
+    let read = async |(number, reader): (usize, &mut Wire)| loop {
+        let request = "SELECT current_setting('app.number') FROM pg_sleep(0.05)";
+        reader.check(request, &number.to_string()).await?;
+        if is_done.get() {
+            return anyhow::Ok(());
+        }
+    };
+    let write = async {
+        wait_true(
+            port,
+            "count(*) > 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        )
+        .await?;
+        let more = connect_many(router.port, "app", 10).await?;
+        writers.truncate(5);
+        drop(more);
+        is_done.set(true);
+        Ok(())
+    };
+    tokio::try_join!(
+        try_join_all(readers.iter_mut().enumerate().map(read)),
+        write
+    )?;
+
+    // Idle readers follow a replica when it returns, and wait without a backend when it stops.
+    cluster.start_agent(old)?;
+    cluster.wait_healthy().await?;
+    let is_on_replica = format!("count(*) = {READERS} FROM pg_stat_activity WHERE usename = 'app'");
+    wait_true(cluster.agents[old].postgres_port, &is_on_replica).await?;
+    cluster.agents[old].sigterm(SOON).await?;
+    wait_metric(
+        &router,
+        "sessions{port=\"read\",state=\"detached\"",
+        READERS.into(),
+    )
+    .await?;
+    let _writers = connect_many(port, "app", 20).await?;
+    router.pass()?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_give_way_under_each_limit() -> Result<()> {
+    let schema = "CREATE USER app PASSWORD 'super secret'; CREATE USER scarce PASSWORD 'super secret' CONNECTION LIMIT 8";
+    let (cluster, router, _) = start_alone(schema, json!({})).await?;
+    let mut readers = connect_many(router.read_port, "scarce", 5).await?;
+    let writers = connect_many(router.port, "scarce", 8).await?;
+    let refusal = connect_many(router.read_port, "scarce", 1).await.err();
+    ensure!(
+        format!("{refusal:?}").contains("reserved for writers"),
+        "{refusal:?}"
+    );
+    drop(writers);
+    for reader in &mut readers {
+        reader.check("SELECT 1", "1").await?;
+    }
+
+    // Readers that cannot move are closed when the last connection is in use.
+    let mut pinned = connect_many(router.read_port, "app", 20).await?;
+    for reader in &mut pinned {
+        reader.check("SELECT setseed(0)", "").await?;
+    }
+    let _writers = connect_many(router.port, "app", 85).await?;
+    pinned[0]
+        .check("SELECT 1", "!no connection left for writers")
+        .await?;
     router.pass()?;
     cluster.pass();
     Ok(())

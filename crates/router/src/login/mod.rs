@@ -44,7 +44,7 @@ use self::secret::{Secret, Verifier};
 use self::startup::Replication;
 use crate::Router;
 use crate::routes::{Order, Port, Server, Target};
-use crate::session::Ticket;
+use crate::session::{Shortage, Ticket};
 use crate::socket::Socket;
 
 /// The request code of a cancel request that one router passes to another. It is never passed on again.
@@ -52,6 +52,9 @@ pub(crate) const PASSED_CANCEL_CODE: u32 = (1234 << 16) | 5900;
 
 /// Maximum number of unauthenticated clients for whose messages the router waits. It bounds the memory that they can occupy.
 const MAX_OPEN_LOGINS: usize = 1024;
+
+/// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
+const MAX_READER_LOGINS: usize = 4;
 
 /// The codes of the authentication requests.
 mod request {
@@ -102,6 +105,7 @@ pub(crate) struct Logins {
     /// The last answer to a request for TLS.
     has_tls: Mutex<Option<bool>>,
     places: Semaphore,
+    readers_on_primary: Semaphore,
     /// The source of the salts of unknown roles.
     decoy_seed: [u8; 32],
     refused: [AtomicU64; Reason::LABELS.len()],
@@ -115,6 +119,7 @@ impl Logins {
             options,
             has_tls: Mutex::default(),
             places: Semaphore::new(MAX_OPEN_LOGINS),
+            readers_on_primary: Semaphore::new(MAX_READER_LOGINS),
             decoy_seed: rand::random(),
             refused: Default::default(),
         })
@@ -376,6 +381,24 @@ impl Identity {
             let (delegates, verifier) = self.check(logins, server, role, rules).await?;
             (is_delegated, challenge) = (is_delegated || delegates, Challenge::Hashed(verifier));
         }
+        let mut reader_turn = None;
+        if self.port == Port::Read && router.routes.is_primary(server) {
+            reader_turn = logins.readers_on_primary.acquire().await.ok();
+            let shortage = Shortage::read(&*admission::control(server)?).await?;
+            // A long queue of counts must not make the server seem silent.
+            server.note_contact();
+            if shortage.concerns(&self.user, &self.database) {
+                let message = format!(
+                    "no replica is available, and the remaining connections of the primary {} are reserved for writers",
+                    server.name
+                );
+                return Err(Failure::Full(Refusal::new(
+                    Reason::Overload,
+                    "53300",
+                    message,
+                )));
+            }
+        }
         let mut place = None;
         let options = match &self.origin {
             Some(origin) => {
@@ -383,6 +406,8 @@ impl Identity {
                     .options(&role.origin, &*admission::control(server)?)
                     .await?
             }
+            // Idle readers keep no place on the primary.
+            None if reader_turn.is_some() => Vec::new(),
             None => {
                 place = Some(router.sessions.take_place(self, server, role.limits).await);
                 Vec::new()

@@ -20,6 +20,7 @@ use tokio_postgres::{Client, Config, Error, Statement};
 use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, outcome, pause, trials, writes};
 use crate::Router;
 use crate::routes::{Order, Port, Routes, Server, State};
+use crate::session::Sessions;
 use crate::topology::Observation;
 
 /// Maximum time for a login and the first queries. It allows for an overloaded server.
@@ -242,6 +243,7 @@ pub(super) async fn follow(router: &Router, connector: &Arc<Connector>, name: &s
     let member = Member {
         keeps_sightings: router.config.commit_outcome,
         routes,
+        sessions: &router.sessions,
         connector,
         name,
     };
@@ -318,6 +320,7 @@ pub(super) async fn follow(router: &Router, connector: &Arc<Connector>, name: &s
 struct Member<'a> {
     keeps_sightings: bool,
     routes: &'a Routes,
+    sessions: &'a Sessions,
     connector: &'a Connector,
     name: &'a str,
 }
@@ -382,6 +385,7 @@ impl Member<'_> {
             never = refresh => never,
             never = trials::repeat(self.routes, server) => never,
             never = writes::judge(server, &client) => never,
+            never = self.sessions.protect_writers(self.routes, server, &client) => never,
         }
     }
 

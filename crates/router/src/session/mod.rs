@@ -7,6 +7,7 @@
 
 mod cancel;
 mod commits;
+mod crowding;
 mod cursor;
 mod databases;
 mod effect;
@@ -50,6 +51,7 @@ use std::time::Instant;
 
 use tokio::net::TcpStream;
 
+pub(crate) use self::crowding::Shortage;
 use self::databases::Database;
 use self::link::{Broken, Conversation, Link};
 use self::obstacle::Obstacle;

@@ -1,7 +1,8 @@
 //! Reads the state of idle sessions and ends their backends before a planned stop, while no request is held yet.
 //!
 //! A released session is in the middle of an ordinary move. With its next request, or if the stop is cancelled, it logs in on the same
-//! server again. So a session keeps its backend unless it can both move and return.
+//! server again. So a session keeps its backend unless it can both move and return. Only a reader that gives way to writers need not
+//! be sure of its return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::types::Type;
 
 use super::link::Link;
+use super::registry::Entry;
 use super::returning::RESERVED_CONNECTIONS;
 use super::{Halt, Session, Sessions};
 use crate::Router;
@@ -38,9 +40,37 @@ const REPLACEABLE: &str = "WITH backends AS (SELECT pid, usesysid, datid FROM pg
 /// A sweep's request to one session.
 pub(super) struct Visit {
     sweep_began: Instant,
-    ends_backend: bool,
-    /// The sweep continues when this is dropped.
-    _done: oneshot::Sender<()>,
+    purpose: Purpose,
+    /// The sweep continues when this is dropped. It is closed when the sweep no longer waits.
+    done: oneshot::Sender<()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Read the state before a planned stop.
+    Read,
+    /// Also end the backend, if the session can return.
+    Release,
+    /// End a reader's backend, because writers may need its connection. With `closes`, a session that cannot move is closed.
+    GiveWay { closes: bool },
+}
+
+impl Entry {
+    /// Asks the session for a visit at its next boundary. The result completes when the visit has ended.
+    pub(super) fn request_visit(
+        &self,
+        sweep_began: Instant,
+        purpose: Purpose,
+    ) -> oneshot::Receiver<()> {
+        let (done, ended) = oneshot::channel();
+        *self.visit.lock() = Some(Visit {
+            sweep_began,
+            purpose,
+            done,
+        });
+        self.visited.notify_one();
+        ended
+    }
 }
 
 /// The sweeps over one server's sessions before one hold. They end when this is dropped.
@@ -117,13 +147,11 @@ impl Sessions {
                     && server.order(entry.program.key.port) == Order::Relay
                     && entry.idle_time(self.micros(Instant::now())) >= RELEASE_DELAY
                 {
-                    let (_done, ended) = oneshot::channel();
-                    *entry.visit.lock() = Some(Visit {
-                        sweep_began,
-                        ends_backend: entry.process_id().is_some_and(|it| ending.contains(&it)),
-                        _done,
-                    });
-                    entry.visited.notify_one();
+                    let purpose = match entry.process_id() {
+                        Some(id) if ending.contains(&id) => Purpose::Release,
+                        _ => Purpose::Read,
+                    };
+                    let ended = entry.request_visit(sweep_began, purpose);
                     let _ = timeout(VISIT_TIMEOUT, ended).await;
                 }
             })
@@ -134,10 +162,13 @@ impl Sessions {
 impl Session {
     /// Does what a sweep requests at a boundary, and returns whether the session leaves its server. The request may be outdated.
     pub(super) async fn receive(&mut self, link: &mut Link, visit: &Visit) -> Result<bool, Halt> {
-        if waiting_drain(&link.server).is_none()
-            || self.idle_since.elapsed() < RELEASE_DELAY
-            || !self.requests.kept.is_empty()
-        {
+        let is_current = match visit.purpose {
+            Purpose::GiveWay { .. } => !visit.done.is_closed(),
+            Purpose::Read | Purpose::Release => {
+                waiting_drain(&link.server).is_some() && self.idle_since.elapsed() >= RELEASE_DELAY
+            }
+        };
+        if !is_current || !self.requests.kept.is_empty() {
             return Ok(false);
         }
         // One comparison of the routines serves all sessions that have run nothing since.
@@ -146,6 +177,18 @@ impl Session {
             .settle(link, Order::Leave { lags: false }, since)
             .await?;
         let (state, program) = (&self.tracker.exchange.state, &self.entry.program);
+        if let Purpose::GiveWay { closes } = visit.purpose {
+            return match state.obstacle().filter(|_| closes) {
+                Some(obstacle) => {
+                    let name = &link.server.name;
+                    let place = format!(
+                        "from the primary {name}, which has no connection left for writers"
+                    );
+                    Err(Halt::End(self.obstructed(&place, obstacle)))
+                }
+                None => Ok(can_move),
+            };
+        }
         let must_stay = state.is_active
             || state.awaits_id
             || program.has_holder()
@@ -154,7 +197,7 @@ impl Session {
         let is_plain = state
             .snapshot
             .is_plain(user, &link.server.extension_settings);
-        if !visit.ends_backend || !is_plain || !can_move || must_stay {
+        if visit.purpose == Purpose::Read || !is_plain || !can_move || must_stay {
             return Ok(false);
         }
         let can_return = self.identity.can_return(&self.router, &link.server);

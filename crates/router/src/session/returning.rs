@@ -68,14 +68,18 @@ impl Returns {
         self.urgent[port as usize].subscribe()
     }
 
-    /// Waits until an idle session may log in. It never does so on a server that is about to stop.
+    /// Waits until an idle session may log in. It never does so on a server that is about to stop, and a reader never on the primary.
     pub(super) async fn turn(&self, routes: &Routes, port: Port) -> Option<SemaphorePermit<'_>> {
+        let is_for_writers = |server: &Server| port == Port::Read && routes.is_primary(server);
         loop {
-            routes
-                .ready_target(port)
-                .await
-                .wait_for_drain(Option::is_none)
-                .await;
+            let server = routes.ready_target(port).await;
+            if is_for_writers(&server) {
+                routes.dropped_target(port, &server).await;
+                continue;
+            }
+            server.wait_for_drain(Option::is_none).await;
+            // The references to a server count its sessions.
+            drop(server);
             routes.ready_target(port).await;
             sleep(IDLE_LOGIN_DELAY).await;
             let permit = self.logins.acquire().await.ok();
@@ -85,7 +89,7 @@ impl Returns {
             })
             .await;
             let target = routes.target(port).now_or_never();
-            if target.is_some_and(|it| it.server.drain().is_none()) {
+            if target.is_some_and(|it| it.server.drain().is_none() && !is_for_writers(&it.server)) {
                 return permit;
             }
         }
