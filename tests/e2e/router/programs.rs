@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
+use primacy_testkit::sql;
 use serde_json::json;
 
+use super::topology::wait_metric;
 use super::wire::{Wire, expect};
 use super::{restart, start_alone, wait_true};
 
@@ -34,6 +36,59 @@ async fn a_lost_lock_closes_the_other_sessions_of_its_program() -> Result<()> {
     restart(&cluster).await?;
     later.check("SELECT 1", "1").await?;
     other.check("SELECT 1", "1").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_table_lock_closes_its_program_and_a_row_lock_does_not() -> Result<()> {
+    let schema = "CREATE TABLE versions AS SELECT 1 AS id;
+        CREATE FUNCTION guard() RETURNS void LANGUAGE plpgsql AS 'BEGIN LOCK versions IN ROW SHARE MODE; END'";
+    let (cluster, router, direct) =
+        start_alone(schema, json!({"lost_transaction": "error"})).await?;
+    let mut programs = Vec::new();
+    for (role, lock, holder_gets, worker_gets) in [
+        (
+            "migrator",
+            "BEGIN; /* first */ LOCK versions IN SHARE UPDATE EXCLUSIVE MODE",
+            "!with LOCK",
+            "!another session",
+        ),
+        (
+            "caller",
+            "BEGIN; SELECT guard()",
+            "!with LOCK",
+            "!another session",
+        ),
+        (
+            "finished",
+            "BEGIN; LOCK versions IN ROW SHARE MODE; COMMIT",
+            "1",
+            "1",
+        ),
+        (
+            "pool",
+            "BEGIN; SELECT FROM versions FOR UPDATE",
+            "?C40001",
+            "1",
+        ),
+    ] {
+        sql::execute(
+            direct,
+            &format!("CREATE USER {role} SUPERUSER PASSWORD 'super secret'"),
+        )
+        .await?;
+        let connect = || Wire::connect_as(router.port, role, "postgres");
+        let (mut holder, worker) = (connect().await?, connect().await?);
+        holder.check(lock, "").await?;
+        programs.push([(holder, holder_gets), (worker, worker_gets)]);
+    }
+    wait_metric(&router, "unmovable_sessions{reason=\"table_lock\"", 2.0).await?;
+    wait_metric(&router, "unmovable_sessions{reason=\"sibling_lock\"", 2.0).await?;
+    restart(&cluster).await?;
+    for (mut session, expected) in programs.into_iter().flatten() {
+        session.check("SELECT 1", expected).await?;
+    }
     cluster.pass();
     Ok(())
 }
@@ -87,8 +142,7 @@ async fn repeat(
     };
     let stops = async {
         for _ in 0..2 {
-            let before =
-                primacy_testkit::sql::text(direct, "SELECT count(*)::text FROM work").await?;
+            let before = sql::text(direct, "SELECT count(*)::text FROM work").await?;
             wait_true(
                 direct,
                 &format!("count(*) > {before} + 10 * {threads} FROM work"),

@@ -19,7 +19,8 @@ pub(super) struct Effect {
     pub(super) runs_text: bool,
     /// It may take an advisory lock for the session.
     pub(super) locks: bool,
-    pub(super) locks_transaction: bool,
+    /// The kind of explicit lock that it may take for the transaction.
+    pub(super) transaction_lock: Option<Obstacle>,
     /// It calls `lastval` or `currval`.
     pub(super) asks_id: bool,
     /// It cancels or terminates a backend.
@@ -45,7 +46,7 @@ impl Effect {
         self.reverts |= other.reverts;
         self.runs_text |= other.runs_text;
         self.locks |= other.locks;
-        self.locks_transaction |= other.locks_transaction;
+        self.transaction_lock = self.transaction_lock.or(other.transaction_lock);
         if self.obstacle.is_none() {
             (self.obstacle, self.cause) = (other.obstacle, other.cause.clone());
         }
@@ -63,7 +64,7 @@ impl Effect {
 
     /// Returns whether a session must notice the use of a routine with this effect.
     pub(super) fn matters(&self) -> bool {
-        self.is_stateful() || self.locks_transaction || !self.names.is_empty()
+        self.is_stateful() || self.transaction_lock.is_some() || !self.names.is_empty()
     }
 
     /// Names the cause of an obstacle that has none yet.

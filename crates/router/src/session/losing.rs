@@ -35,12 +35,9 @@ impl Session {
             () => format!("{} was lost", server.name),
         };
         let place = format!("from {}", server.name);
-        let obstacle = self
-            .tracker
-            .exchange
-            .state
-            .obstacle()
-            .or(has_lost_lock.then_some(Obstacle::AdvisoryLock));
+        let state = &self.tracker.exchange.state;
+        let lock = state.transaction_lock.unwrap_or(Obstacle::AdvisoryLock);
+        let obstacle = state.obstacle().or(has_lost_lock.then_some(lock));
         let (outcome, again) = match self.tracker.lose_server() {
             Loss::Harmless(_) if let Some(obstacle) = obstacle => {
                 return Err(self.obstructed(&place, obstacle));

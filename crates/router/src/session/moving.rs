@@ -199,7 +199,7 @@ impl Session {
         if self.insert(link, script).await?.status != status {
             return Err(Halt::Lost);
         }
-        self.tracker.exchange.state.has_transaction_lock = false;
+        self.tracker.exchange.state.transaction_lock = None;
         if let Some(error) = error
             && self
                 .tracker

@@ -6,7 +6,11 @@ pub(super) enum Obstacle {
     Listen,
     #[error("it holds an advisory lock")]
     AdvisoryLock,
-    #[error("another session with its address, role, and database held an advisory lock")]
+    #[error("its transaction has locked a table with LOCK")]
+    TableLock,
+    #[error(
+        "another session with its address, role, and database held an advisory lock, or had used LOCK"
+    )]
     SiblingLock,
     #[error("it has temporary objects")]
     TemporaryObject,
@@ -40,6 +44,7 @@ impl Obstacle {
         match self {
             Self::Listen => "listen",
             Self::AdvisoryLock => "advisory_lock",
+            Self::TableLock => "table_lock",
             Self::SiblingLock => "sibling_lock",
             Self::TemporaryObject => "temporary_object",
             Self::Cursor => "cursor",

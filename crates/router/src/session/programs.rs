@@ -1,6 +1,6 @@
 //! Groups the sessions that may belong to one program: those with the same port, address, role, and database.
 //!
-//! A program may hold an advisory lock on one connection, and work on another. It relies on losing both together. To take the lock again
+//! A program may hold an advisory lock or a table lock on one connection, and work on another. It relies on losing both together. To take the lock again
 //! on the new server would not do, because a direct client or another router could have had it in between.
 
 use std::collections::HashMap;

@@ -287,16 +287,15 @@ impl Session {
             Relaxed,
         );
         let state = &exchange.state;
-        let obstacle = state.known_obstacle();
+        // A client with an open request learns of a lost transaction at once. An idle one may be working on another connection.
+        let transaction_lock = (state.transaction_lock)
+            .filter(|_| phase == Phase::InTransaction && self.requests.kept.is_empty());
+        let obstacle = state.known_obstacle().or(transaction_lock);
         if obstacle != self.obstacle {
             self.obstacle = obstacle;
             *self.entry.obstacle.lock() = obstacle.map(|it| (it, state.explain(it)));
         }
-        // A client with an open request learns of a lost transaction at once. An idle one may be working on another connection.
-        let holds_lock = state.may_hold_lock()
-            || state.has_transaction_lock
-                && phase == Phase::InTransaction
-                && self.requests.kept.is_empty();
+        let holds_lock = state.may_hold_lock() || transaction_lock.is_some();
         if std::mem::replace(&mut self.holds_lock, holds_lock) != holds_lock {
             self.entry
                 .program

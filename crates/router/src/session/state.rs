@@ -42,7 +42,8 @@ pub(super) struct State {
     prepare_contexts: Vec<Option<Context>>,
     /// The session may have taken an advisory lock since the last probe.
     has_locked: bool,
-    pub(super) has_transaction_lock: bool,
+    /// The kind of explicit lock that the open transaction may have taken. Locks on rows do not count, because most transactions have them.
+    pub(super) transaction_lock: Option<Obstacle>,
     /// The client has inserted a row, and is known to ask for its id in another request.
     pub(super) awaits_id: bool,
     /// The number of transactions since the last possible change.
@@ -226,7 +227,7 @@ impl State {
         let (names, read_names) = (self.past.names.len(), self.past.read_names.len());
         self.past.include(effect);
         self.has_locked |= effect.locks;
-        self.has_transaction_lock |= effect.locks_transaction;
+        self.transaction_lock = self.transaction_lock.or(effect.transaction_lock);
         // Even `SET LOCAL` defines a custom setting for the rest of the session, with an empty value.
         if effect.changes
             || self.past.names.len() > names
@@ -255,8 +256,9 @@ impl State {
         match command {
             b"SELECT" | b"INSERT" | b"UPDATE" | b"DELETE" | b"MERGE" | b"COPY" | b"FETCH"
             | b"MOVE" | b"DECLARE CURSOR" | b"BEGIN" | b"START TRANSACTION" | b"COMMIT"
-            | b"ROLLBACK" | b"SAVEPOINT" | b"RELEASE" | b"SHOW" | b"EXPLAIN" | b"LOCK TABLE"
-            | b"NOTIFY" | b"TRUNCATE TABLE" | b"SET CONSTRAINTS" => {}
+            | b"ROLLBACK" | b"SAVEPOINT" | b"RELEASE" | b"SHOW" | b"EXPLAIN" | b"NOTIFY"
+            | b"TRUNCATE TABLE" | b"SET CONSTRAINTS" => {}
+            b"LOCK TABLE" => self.transaction_lock = Some(Obstacle::TableLock),
             b"SET" if !self.may_set => {}
             b"RESET" | b"UNLISTEN" | b"CLOSE CURSOR" | b"CLOSE CURSOR ALL" => {
                 self.is_changed |= self.past.changes
@@ -269,7 +271,7 @@ impl State {
     /// Records that no request and no transaction is open.
     pub(super) fn rest(&mut self) {
         self.may_set = false;
-        self.has_transaction_lock = false;
+        self.transaction_lock = None;
         self.is_long_text_dynamic = false;
         self.unchanging_transactions = self.unchanging_transactions.saturating_add(1);
     }

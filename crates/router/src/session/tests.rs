@@ -157,6 +157,23 @@ fn texts_show_their_effects() {
 }
 
 #[test]
+fn only_explicit_locks_count() {
+    for (text, expected) in [
+        ("BEGIN LOCK TABLE a, b; END", true),
+        ("DO $$BEGIN LOCK s.t IN SHARE MODE; END$$", true),
+        ("DO $$BEGIN EXECUTE format('LOCK TABLE %I', t); END$$", true),
+        ("SELECT lock FROM t FOR UPDATE SKIP LOCKED", false),
+        (
+            "INSERT INTO notes VALUES ('lock'), ('Lock the door')",
+            false,
+        ),
+    ] {
+        let lock = search(text.as_bytes(), &Stateful::default()).transaction_lock;
+        assert_eq!(lock.is_some(), expected, "{text}");
+    }
+}
+
+#[test]
 fn effects_pass_through_routines_to_their_callers() {
     let rows = |rows: &[[&str; 2]]| {
         rows.iter()

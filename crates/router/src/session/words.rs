@@ -240,6 +240,14 @@ fn is_known_statement(mut after: Cursor<'_>) -> bool {
         ])
 }
 
+/// Returns whether the word `lock` is a command, and not prose in a literal. In a request, the command tag shows every other form.
+fn is_lock_command(mut after: Cursor<'_>, begins_statement: bool) -> bool {
+    after.any_keyword(&["table", "only"])
+        || begins_statement
+            && !after.name().is_empty()
+            && (after.symbol(b";") || after.any_keyword(&["in", "nowait"]))
+}
+
 /// Returns the effect of all words, also of those in literals and comments.
 pub(super) fn scan(
     text: &[u8],
@@ -344,6 +352,9 @@ pub(super) fn scan(
             {
                 effect.prevent(Obstacle::Library)
             }
+            b"lock" if is_lock_command(Cursor::new(rest), begins_statement()) => {
+                effect.transaction_lock.get_or_insert(Obstacle::TableLock);
+            }
             b"setseed" if after.call() => effect.prevent(Obstacle::Seed),
             b"dblink_connect" | b"dblink_connect_u" if after.call() => {
                 effect.prevent(Obstacle::Dblink)
@@ -351,7 +362,9 @@ pub(super) fn scan(
             [b'p', b'g', b'_', name @ ..] => {
                 let name = name.strip_prefix(b"try_").unwrap_or(name);
                 effect.locks |= name.starts_with(b"advisory_lock");
-                effect.locks_transaction |= name.starts_with(b"advisory_xact_lock");
+                if name.starts_with(b"advisory_xact_lock") {
+                    effect.transaction_lock = Some(Obstacle::AdvisoryLock);
+                }
                 effect.signals |= matches!(name, b"cancel_backend" | b"terminate_backend");
                 effect.changes |= effect.locks || name.starts_with(b"temp");
                 effect.reverts |= name.starts_with(b"advisory_unlock");
