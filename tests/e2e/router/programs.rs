@@ -3,14 +3,16 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
+use primacy_testkit::client::output;
+use primacy_testkit::programs::postgresql_bin_dir;
 use primacy_testkit::sql;
 use serde_json::json;
 
 use super::topology::wait_metric;
 use super::wire::{Wire, expect};
-use super::{restart, start_alone, wait_true};
+use super::{SOON, client, restart, start_alone, wait_true};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_lock_closes_the_other_sessions_of_its_program() -> Result<()> {
@@ -89,6 +91,35 @@ async fn a_lost_table_lock_closes_its_program_and_a_row_lock_does_not() -> Resul
     for (mut session, expected) in programs.into_iter().flatten() {
         session.check("SELECT 1", expected).await?;
     }
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_script_stops_after_its_lost_transaction() -> Result<()> {
+    let schema = "CREATE TABLE orders AS SELECT 1 AS id; CREATE TABLE archive (id int)";
+    let (cluster, router, direct) =
+        start_alone(schema, json!({"lost_transaction": "error"})).await?;
+    let script = cluster.scratch().path().join("archive.sql");
+    let text = "BEGIN; INSERT INTO archive SELECT id FROM orders, pg_sleep(600); COMMIT; DELETE FROM orders;";
+    cluster.scratch().account().write(&script, text)?;
+    let mut psql = client(&cluster, router.port, postgresql_bin_dir()?.join("psql"));
+    psql.arg("-Xf").arg(script);
+    let interruption = async {
+        wait_true(
+            direct,
+            "true FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        )
+        .await?;
+        restart(&cluster).await
+    };
+    let (result, ()) = tokio::try_join!(output(psql, 2 * SOON), interruption)?;
+    let errors = String::from_utf8_lossy(&result.stderr);
+    ensure!(
+        result.status.code() == Some(2) && errors.contains("was rolled back"),
+        "{result:?}"
+    );
+    ensure!(sql::text(router.port, "SELECT count(*)::text FROM orders").await? == "1");
     cluster.pass();
     Ok(())
 }

@@ -85,10 +85,9 @@ impl Session {
                 &[('H', "Run the transaction again.")],
             )),
         };
-        match (
-            again.filter(|_| exchange.policy.replaces_transactions),
-            obstacle,
-        ) {
+        let may_stay = exchange.policy.replaces_transactions
+            && !(self.ignores_errors && outcome == Outcome::RolledBack);
+        match (again.filter(|_| may_stay), obstacle) {
             (None, _) => Err(End::Closed {
                 reason: "transaction",
                 code: Some("57P01"),
