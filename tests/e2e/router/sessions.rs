@@ -20,6 +20,7 @@ const SCHEMA: &str = "
     CREATE FUNCTION log_in() RETURNS void LANGUAGE plpgsql AS $$BEGIN PERFORM enter('inner'); END$$;
     CREATE FUNCTION set_any(name text) RETURNS text LANGUAGE sql AS $$SELECT set_config(name, 'x', false)$$;
     CREATE VIEW entrance AS SELECT enter('view'); CREATE VIEW locker AS SELECT pg_try_advisory_lock(7);
+    SELECT pg_replication_origin_create('peer');
     CREATE SCHEMA trap; CREATE FUNCTION trap.never(text, text) RETURNS bool LANGUAGE sql AS 'SELECT false';
     CREATE OPERATOR trap.= (FUNCTION = trap.never, LEFTARG = text, RIGHTARG = text)";
 
@@ -92,6 +93,16 @@ const STATES: &[(&str, &str, &str)] = &[
         "EXECUTE one",
         "1",
     ),
+    (
+        "SELECT query_to_xml($$SELECT set_config('app.x', 'xml', false)$$, true, true, '')",
+        "SHOW app.x",
+        "xml",
+    ),
+    (
+        "SELECT pg_create_physical_replication_slot('brief', false, true)",
+        "SELECT 1",
+        "!temporary objects",
+    ),
     ("LISTEN news", "SELECT 1", "!listens for notifications"),
     (
         "BEGIN; SELECT pg_advisory_lock(1); ROLLBACK",
@@ -115,6 +126,10 @@ const STATES: &[(&str, &str, &str)] = &[
 const PINNED: &[(&str, &str)] = &[
     ("LOAD 'plpgsql'", "!loaded a library"),
     ("SELECT setseed(0.5)", "!seed"),
+    (
+        "SELECT pg_replication_origin_session_setup('peer')",
+        "!replication origin",
+    ),
     ("SELECT set_any('app.x')", "!name was computed"),
 ];
 

@@ -22,6 +22,10 @@ pub(super) enum Obstacle {
     Seed,
     #[error("it may have opened a dblink connection")]
     Dblink,
+    #[error("it may have selected a replication origin")]
+    ReplicationOrigin,
+    #[error("it may have started a base backup")]
+    BaseBackup,
     #[error("it may have changed a setting whose name was computed")]
     ComputedName,
     #[error("it has used more than 256 custom settings")]
@@ -51,6 +55,8 @@ impl Obstacle {
             Self::Library => "library",
             Self::Seed => "seed",
             Self::Dblink => "dblink",
+            Self::ReplicationOrigin => "replication_origin",
+            Self::BaseBackup => "base_backup",
             Self::ComputedName => "computed_name",
             Self::ManyNames => "many_names",
             Self::LongRequest => "long_request",

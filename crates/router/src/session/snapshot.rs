@@ -21,7 +21,8 @@ const OBSTACLES: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_locks
         WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()),
     EXISTS (SELECT FROM pg_catalog.pg_listening_channels()),
     EXISTS (SELECT FROM pg_catalog.pg_depend WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass
-        AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()),
+        AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema())
+        OR EXISTS (SELECT FROM pg_catalog.pg_get_replication_slots() WHERE active_pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()),
     EXISTS (SELECT FROM pg_catalog.pg_cursors WHERE is_holdable)";
 /// The first that applies counts. A lock comes first, because it also concerns other sessions.
 const OBSTACLE_COLUMNS: [Obstacle; 4] = [

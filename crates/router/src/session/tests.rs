@@ -104,6 +104,8 @@ const TEXTS: &[(&str, &str)] = &[
     ("CREATE TABLE pg_temp.t AS SELECT 1", "changes"),
     ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", "changes"),
     ("SELECT dblink_connect ('x')", "dblink"),
+    ("SELECT pg_backup_start('nightly')", "base_backup"),
+    ("SELECT 'pg_backup_start(1)', 'query_to_xml(1)'", ""),
     ("SELECT 1 FROM t WHERE a LIKE 'load %' -- setseed(1)", ""),
     (
         "INSERT INTO t VALUES ('Set ''debug'' and execute it', $a$setseed(1)$a$, E'it\\'s; load ''x'' now')",

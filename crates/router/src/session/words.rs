@@ -359,6 +359,15 @@ pub(super) fn scan(
             b"dblink_connect" | b"dblink_connect_u" if after.call() => {
                 effect.prevent(Obstacle::Dblink)
             }
+            b"pg_replication_origin_session_setup" if after.call() => {
+                effect.prevent(Obstacle::ReplicationOrigin)
+            }
+            b"pg_backup_start" | b"pg_start_backup" if after.call() => {
+                effect.prevent(Obstacle::BaseBackup)
+            }
+            b"query_to_xml" | b"query_to_xml_and_xmlschema" | b"ts_stat" => {
+                effect.runs_text |= after.call()
+            }
             [b'p', b'g', b'_', name @ ..] => {
                 let name = name.strip_prefix(b"try_").unwrap_or(name);
                 effect.locks |= name.starts_with(b"advisory_lock");
@@ -366,7 +375,9 @@ pub(super) fn scan(
                     effect.transaction_lock = Some(Obstacle::AdvisoryLock);
                 }
                 effect.signals |= matches!(name, b"cancel_backend" | b"terminate_backend");
-                effect.changes |= effect.locks || name.starts_with(b"temp");
+                effect.changes |= effect.locks
+                    || name.starts_with(b"temp")
+                    || name.ends_with(b"replication_slot");
                 effect.reverts |= name.starts_with(b"advisory_unlock");
             }
             _ => {}
