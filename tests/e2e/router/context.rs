@@ -222,3 +222,27 @@ async fn a_login_during_a_switchover_sees_the_promoted_server() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_trigger_does_not_undo_a_reset() -> Result<()> {
+    let (cluster, router, direct) = start_alone("CREATE DATABASE app", json!({})).await?;
+    let connect = |port| Wire::connect_as(port, sql::SUPERUSER, "app");
+    let trigger = "CREATE FUNCTION enter() RETURNS event_trigger LANGUAGE plpgsql
+            AS $$BEGIN SET search_path = tenant; SET work_mem = '9MB'; SET app.tenant = 'a'; END$$;
+        CREATE EVENT TRIGGER enter ON login EXECUTE FUNCTION enter()";
+    connect(direct).await?.check(trigger, "").await?;
+    let state = "SELECT current_setting('search_path'), current_setting('work_mem'), current_setting('app.tenant')";
+    let mut sessions = Vec::new();
+    for request in ["SELECT", "RESET work_mem", "DISCARD ALL"] {
+        let mut session = connect(router.port).await?;
+        session.check(request, "").await?;
+        sessions.push((session.query(state).await?, session));
+    }
+    sessions.push(("tenant 9MB a".into(), connect(router.port).await?));
+    restart(&cluster).await?;
+    for (before, session) in &mut sessions {
+        session.check(state, before).await?;
+    }
+    cluster.pass();
+    Ok(())
+}

@@ -258,6 +258,7 @@ async fn read_greeting(mut socket: Socket) -> Result<Backend, Failure> {
                     socket,
                     greeting,
                     key,
+                    has_login_trigger: false,
                     _place: None,
                 });
             }

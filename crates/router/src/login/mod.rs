@@ -208,6 +208,8 @@ pub(crate) struct Backend {
     pub(crate) greeting: Vec<Bytes>,
     /// The body of `BackendKeyData`: the process id followed by the secret.
     pub(crate) key: Vec<u8>,
+    /// A trigger may have changed settings during the login.
+    pub(crate) has_login_trigger: bool,
     /// Counts a new client until it has a session.
     _place: Option<Ticket>,
 }
@@ -295,7 +297,10 @@ impl Identity {
                 return false;
             }
         }
-        self.origin.as_ref() == Some(&role.origin) && server.trials.fault().is_none()
+        // A login trigger may refuse the login, or record it.
+        !role.has_login_trigger
+            && self.origin.as_ref() == Some(&role.origin)
+            && server.trials.fault().is_none()
     }
 
     /// Checks the client and logs in, unless the server is lost first.
@@ -422,6 +427,7 @@ impl Identity {
         match outcome {
             Ok(Outcome::Ready(mut backend)) => {
                 backend._place = place;
+                backend.has_login_trigger = role.has_login_trigger;
                 server.trials.note_login();
                 server.admission.note_login(&self.applicant(role));
                 Ok(backend)

@@ -26,6 +26,7 @@ pub(super) struct Link {
     pub(super) socket: Socket,
     pub(super) orders: watch::Receiver<Order>,
     pub(super) key: Vec<u8>,
+    pub(super) has_login_trigger: bool,
 }
 
 impl Link {
@@ -44,6 +45,7 @@ impl Link {
                 socket: backend.socket,
                 orders,
                 key: backend.key,
+                has_login_trigger: backend.has_login_trigger,
             },
             parameters,
         )

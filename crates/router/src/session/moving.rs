@@ -145,6 +145,9 @@ impl Session {
             }
         }
         let mut script = Script::new();
+        if conversation.link.has_login_trigger {
+            state.snapshot.undo_login_trigger(&mut script);
+        }
         state.snapshot.restore(&mut script);
         state.statements.reserve(&mut script);
         state.snapshot.restore_timeout(&mut script);

@@ -34,6 +34,10 @@ const OBSTACLE_COLUMNS: [Obstacle; 4] = [
 /// Without the condition, the rollback would bring back a role that `DISCARD ALL` has ended, in minor versions before November 2024.
 const LEAVE_ROLE: &str = "SELECT pg_catalog.set_config('role', 'none', true)
     WHERE pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) 'none'";
+/// NULL resets a setting. `RESET ALL` would also empty the custom settings whose names the router does not know.
+const RESET_SETTINGS: &str = "SELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.pg_settings
+    WHERE source OPERATOR(pg_catalog.=) 'session'
+        AND name OPERATOR(pg_catalog.<>) ALL ('{transaction_isolation,transaction_read_only,transaction_deferrable}')";
 /// Settings that the probe itself changes.
 const OWN_SETTINGS: [&[u8]; 4] = [
     b"statement_timeout",
@@ -156,6 +160,14 @@ impl Snapshot {
                 .or(has_other_text.then_some(Obstacle::Statement)),
         };
         Ok((snapshot, parsed.into_iter().map(|(name, _)| name).collect()))
+    }
+
+    /// Adds a request without a reply of its own, which must precede [`Self::restore`]. The client may have reset what the trigger sets.
+    pub(super) fn undo_login_trigger(&self, script: &mut Script) {
+        // Before the first probe, the trigger's values are the session's state.
+        if !self.settings.is_empty() {
+            script.run(RESET_SETTINGS, &[]);
+        }
     }
 
     /// Adds requests with one reply for the settings, and one for each `PREPARE`.
