@@ -7,7 +7,7 @@ use serde_json::json;
 use tokio_postgres::{Config, NoTls};
 
 use super::topology::wait_metric;
-use super::wire::Wire;
+use super::wire::{Wire, expect};
 use super::{SOON, restart, start_alone, wait_true};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,6 +61,8 @@ async fn idle_backends_end_before_a_request_is_held() -> Result<()> {
             .await?;
         pool.push(session);
     }
+    let (mut doomed, mut operator) = (connect("pool").await?, connect("pool").await?);
+    let doomed_pid = doomed.query("SELECT pg_backend_pid()").await?;
     // No hold begins while an old transaction is open. The sleep gives this one its age.
     let mut old = connect(sql::SUPERUSER).await?;
     old.check("BEGIN; SELECT pg_sleep(1.5)", "").await?;
@@ -74,9 +76,17 @@ async fn idle_backends_end_before_a_request_is_held() -> Result<()> {
         wait_metric(
             &router,
             "sessions{port=\"primary\",state=\"detached\"",
-            IDLE.into(),
+            (IDLE + 2).into(),
         )
         .await?;
+        let terminate = format!("SELECT pg_terminate_backend({doomed_pid})");
+        operator.check(&terminate, "t").await?;
+        let last_words = doomed.read(b'Z').await?;
+        expect(
+            "a released session",
+            &last_words,
+            "!due to administrator command",
+        )?;
         for (pid, session) in &mut staying {
             session.check("SELECT pg_backend_pid()", pid).await?;
         }

@@ -414,7 +414,7 @@ impl Session {
         match errand {
             Errand::CatchUp => self.catch_up(link).await,
             Errand::Prepare(name) => self.prepare(link, &name).await,
-            Errand::Translate => self.translate(),
+            Errand::Translate => self.translate().await,
             Errand::Identify => self.identify(link).await,
             Errand::Refuse => {
                 let message = "the transaction was rolled back with its server, and the router cannot answer this request in it";

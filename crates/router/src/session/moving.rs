@@ -47,8 +47,10 @@ impl Session {
             let mut _turn = None;
             if !self.has_request() {
                 self.end_hold(Instant::now());
+                let recall = entry.cancel.notified();
                 entry.set_phase(Phase::Detached);
                 tokio::select! {
+                    () = recall => {}
                     result = attend(&mut self.client, &mut self.requests, &mut self.responses, &entry, true) => result?,
                     turn = router.sessions.returns.turn(&router.routes, self.port), if place.is_some() => _turn = turn,
                     () = router.routes.stopping() => return Err(End::stopping()),

@@ -55,7 +55,7 @@ pub(super) struct Entry {
     /// The server, with the backend's key for cancel requests.
     pub(super) backend: Mutex<Option<(Arc<Server>, Vec<u8>)>>,
     pub(super) obstacle: Mutex<Option<(Obstacle, String)>>,
-    /// Cancels a held request.
+    /// Cancels a held request, or makes a detached session log in.
     pub(super) cancel: Notify,
     /// The client's transaction was on a lost server, so a cancel could only falsify its outcome.
     pub(super) ignores_cancels: AtomicBool,

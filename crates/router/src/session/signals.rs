@@ -1,15 +1,29 @@
 //! Translates process ids in calls of `pg_cancel_backend` and `pg_terminate_backend`. Some drivers cancel with the id from their login.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
 use super::cursor::is_word;
-use super::registry::Phase;
+use super::registry::{Entry, Phase};
 use super::{Halt, Session, frame};
 use crate::wire::{self, request};
 
+/// Maximum time to wait until a detached session has a backend that can get the signal. A login takes milliseconds.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time between two looks for that backend.
+const RECALL_INTERVAL: Duration = Duration::from_millis(5);
+
 impl Session {
     /// Rewrites the next request, if it names a former backend of a session with this address, role, and database.
-    pub(super) fn translate(&mut self) -> Result<(), Halt> {
+    pub(super) async fn translate(&mut self) -> Result<(), Halt> {
         self.tracker.exchange.is_errand_done = true;
         let siblings = self.router.sessions.of_program(&self.entry.program);
+        let Some((tag, body, _)) = frame::split(&self.requests.kept) else {
+            return Ok(());
+        };
+        recall(&siblings, tag, body).await;
         let mut ambiguous = None;
         let present = |id: u32| {
             let mut owners = siblings
@@ -26,9 +40,6 @@ impl Session {
             // For 0, the server warns and returns false.
             owner.process_id().unwrap_or(0)
         };
-        let Some((tag, body, _)) = frame::split(&self.requests.kept) else {
-            return Ok(());
-        };
         let translated = translate(tag, body, present);
         if let Some(id) = ambiguous {
             return Err(self.abandon(
@@ -42,6 +53,25 @@ impl Session {
             self.requests.replace_first(tag, &body);
         }
         Ok(())
+    }
+}
+
+/// Makes the detached sessions that a request names log in again.
+async fn recall(sessions: &[Arc<Entry>], tag: u8, body: &[u8]) {
+    let mut ids = Vec::new();
+    translate(tag, body, |id| {
+        ids.push(id);
+        id
+    });
+    let deadline = Instant::now() + RECALL_TIMEOUT;
+    for session in sessions {
+        let is_named = (session.process_ids.lock().iter()).any(|id| ids.contains(id));
+        if is_named && session.phase() == Phase::Detached {
+            session.cancel.notify_waiters();
+            while session.process_id().is_none() && Instant::now() < deadline {
+                sleep(RECALL_INTERVAL).await;
+            }
+        }
     }
 }
 
