@@ -283,7 +283,7 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                         "make-synchronous",
                         "If the candidate is an asynchronous standby, make all standbys synchronous until it leads",
                     ))
-                    .arg(flag("keep-sessions", "Give up if a router would have to close a session or to end a long transaction"))
+                    .arg(flag("keep-sessions", "Check before the switchover whether a router would close a session or end a long transaction, and give up if so"))
                     .arg(max_downtime())
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
