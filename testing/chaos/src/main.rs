@@ -7,6 +7,7 @@ mod explanations;
 mod inject;
 mod life;
 mod losses;
+mod readers;
 mod schedule;
 mod tampering;
 mod verdicts;
@@ -30,6 +31,7 @@ use serde_json::{Value, json};
 use address::Address;
 use check::{Outcome, Summary};
 use inject::Record;
+use readers::Readers;
 use schedule::{Fault, burst, data_loss, loss, pick, switchover, tampering};
 use verdicts::Observer;
 
@@ -201,6 +203,7 @@ async fn disturb(
     let pool = Pool::start(&[router.port], sessions, Habit::IDLE).await?;
     let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
     clients.allows_losses = !cluster.synchronous;
+    let mut readers = Readers::start(router.read_port).await?;
     let observer = Observer::start(cluster, router.port).await?;
     let mut longest_healing = Duration::ZERO;
     for (number, burst) in (1..).zip(schedule) {
@@ -220,6 +223,7 @@ async fn disturb(
         }
         longest_healing = longest_healing.max(healing);
         clients.wait_progress(2).await?;
+        readers.verify(&record.faults).await?;
     }
     let observations = observer.stop(record.faults.clone()).await?;
     let routed_commits = clients.commit_times();
