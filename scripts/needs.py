@@ -112,6 +112,13 @@ def needs(major: int) -> list[Need]:
         Need("Chromium", "browser", "scripts/setup.sh browser", "full"),
         Need("PostgreSQL 13", "from_13", only_if(major == 13, "add PG=13"), "long", depends_on_version=True),
         Need("the newest pgBackRest", "newest_pgbackrest", "scripts/pg-root.sh pgbackrest", "full", variable=NEWEST_PGBACKREST),
+        Need(
+            "PostgreSQL's test suites",
+            "^router::suites::",
+            f"scripts/postgres-suites.sh {major}",
+            "long",
+            depends_on_version=major < 15 or major not in installed_majors(),
+        ),
         Need("Barman", "^clients::barman", "scripts/setup.sh barman", "long"),
         Need("check_patroni", "check_patroni", "scripts/venv.sh check_patroni", "long"),
         Need("a mock of AWS", "::aws", "scripts/venv.sh aws", "long"),

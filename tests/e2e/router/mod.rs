@@ -23,6 +23,7 @@ mod operation;
 mod programs;
 mod read_port;
 mod sessions;
+mod suites;
 mod timeouts;
 mod topology;
 mod wire;
