@@ -4,6 +4,7 @@ mod answers;
 mod cost;
 mod disturbance;
 mod peers;
+mod readers;
 pub(crate) mod sizes;
 
 use anyhow::Result;
@@ -13,6 +14,7 @@ use crate::Options;
 pub(crate) async fn measure(options: &Options) -> Result<()> {
     cost::measure(options).await?;
     disturbance::measure(options).await?;
+    readers::measure(options).await?;
     answers::measure(options).await
 }
 
