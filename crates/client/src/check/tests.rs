@@ -875,3 +875,24 @@ fn strict_mode_needs_a_successor_that_can_reload() {
         assert_eq!(judge(&facts, None).settled().works(), Some(!is_strict));
     }
 }
+
+#[test]
+fn strict_mode_counts_no_standby_that_could_not_follow() {
+    let cluster = synchronous();
+    for (kind, subject, blocks_commits) in [
+        (ProblemKind::InvalidFile, Problem::RELOAD, true),
+        (ProblemKind::LoginRefused, "replication", true),
+        (ProblemKind::CannotFollow, "pg2", true),
+        (ProblemKind::LoginRefused, "superuser", false),
+    ] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        facts.global.synchronous_mode_strict = true;
+        let problem = Problem::new(kind, "pg3", "x").about(subject);
+        member(&mut facts, "pg3").problems = Some(vec![problem]);
+        assert_eq!(
+            judge(&facts, None).blocks_commits,
+            blocks_commits,
+            "{kind:?}"
+        );
+    }
+}

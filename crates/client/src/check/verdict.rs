@@ -239,8 +239,17 @@ impl Facts<'_> {
         problems: &[Problem],
         has_former_leader: bool,
     ) -> Option<Vec<&Member>> {
-        let cannot_write = |name: &MemberName| {
-            (problems.iter()).any(|it| it.is(ProblemKind::CannotWrite) && **name == *it.member)
+        let is_obstacle = |it: &Problem| {
+            it.is(ProblemKind::CannotWrite)
+                || it.is_about(ProblemKind::InvalidFile, Problem::RELOAD)
+                || it.is_about(ProblemKind::LoginRefused, "replication")
+                || (forecast.winners.first())
+                    .is_some_and(|to| it.is_about(ProblemKind::CannotFollow, to))
+        };
+        let is_impeded = |name: &MemberName| {
+            problems
+                .iter()
+                .any(|it| **name == *it.member && is_obstacle(it))
         };
         let winner = forecast
             .winners
@@ -253,7 +262,7 @@ impl Facts<'_> {
                 && self.is_running(it)
                 && !it.data.tags.nosync()
                 && (self.global.synchronous_cross_site).admits(site, it.data.site.as_deref())
-                && !cannot_write(&it.name)
+                && !is_impeded(&it.name)
                 && (self.cluster.is_led_by(&it.name) || !self.holds_replay(it))
         };
         self.is_strict()
