@@ -239,6 +239,7 @@ impl LeaderChange {
     /// Returns who took over, how long that took, and why.
     pub fn sentence(&self) -> String {
         let time = span(self.ended().duration_since(self.began));
+        let limit = if self.began_earlier { "at least " } else { "" };
         let (from, to) = (self.from.as_deref(), self.to.as_deref());
         match (from.unwrap_or_default(), to, &self.cause) {
             (_, to, None) => format!(
@@ -255,10 +256,10 @@ impl LeaderChange {
                 ),
             },
             (from, Some(to), Some(cause)) if from == to => {
-                format!("{from} led again after {time}, because {cause}.")
+                format!("{from} led again after {limit}{time}, because {cause}.")
             }
             (from, Some(to), Some(cause)) => {
-                format!("{to} took over from {from} in {time}, because {cause}.")
+                format!("{to} took over from {from} in {limit}{time}, because {cause}.")
             }
         }
     }
