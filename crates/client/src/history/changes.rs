@@ -137,6 +137,10 @@ impl LeaderChange {
                 .filter(|it| it.is_unfinished() || it.was_given_up(*lost))
             {
                 change.continues = Some(earlier.outage_began());
+                // After an outage of the store, the old leader key can reappear for a moment.
+                if earlier.from == change.from && earlier.was_given_up(*lost) {
+                    change.cause.clone_from(&earlier.cause);
+                }
                 change.doubt = earlier.doubt.or(change.doubt);
                 change.had_disk_problem = earlier.had_disk_problem;
             }
@@ -217,10 +221,13 @@ impl LeaderChange {
     /// Returns whether the successor's journal shows that it has lost the lock at `end` in place of its promotion.
     fn was_given_up(&self, end: Timestamp) -> bool {
         let is_soon = |at| end.duration_since(at) < SignedDuration::from_mins(1);
+        let has_journal = match self.from == self.to {
+            true => self.missing.is_empty(),
+            false => matches!(self.commits, Commits::Synchronous | Commits::Unconfirmed),
+        };
         self.outage == Outage::Takeover
-            && self.from != self.to
             && self.promoted.or(self.writable).is_none()
-            && matches!(self.commits, Commits::Synchronous | Commits::Unconfirmed)
+            && has_journal
             && self.acquired.is_some_and(is_soon)
     }
 

@@ -201,7 +201,12 @@ impl LeadershipEnd<'_> {
             .first(to, is!(Event::Writable | Event::CommitsWait))
             .filter(|it| Some(it.at) == writable && promoted.is_some() && !agree(it.at, promoted));
         LeaderChange {
-            began,
+            // The lock was held until its lease had run out.
+            began: if outage == Outage::LockOnly {
+                noticed
+            } else {
+                began
+            },
             doubt: found_running
                 .or(seen_late)
                 .map(|_| Doubt::End)

@@ -496,7 +496,7 @@ fn a_key_that_vanishes_before_the_eyes_of_its_leader_has_not_expired() {
 #[test]
 fn a_successor_that_gives_up_before_its_promotion_ends_no_outage() {
     let lines = [
-        CUT,
+        "5000|c|a|stream-ended",
         r#"9000|c||acquiring|"is_confirmed":true"#,
         "9100|c|c|request-cleared",
         r#"20000|c|c|releasing|"wal_end":null"#,
@@ -504,4 +504,19 @@ fn a_successor_that_gives_up_before_its_promotion_ends_no_outage() {
     ];
     let (_, [_, _, answer, ..]) = explain_takeover(&lines, 5);
     assert!(answer.starts_with("25.0 s"), "{answer}");
+}
+
+#[test]
+fn a_leader_key_that_reappears_for_a_moment_ends_no_outage() {
+    let (_, [_, why, length, ..]) = explain(&[
+        r#"10000|a|a|stopping|"is_switchover":false|lease.store-unreachable"#,
+        "11000|a||request-cleared",
+        "70000|a|a|store-found",
+        r#"70050|a||lease-expired|"ttl":"PT20S""#,
+        "70500|a|a|starting",
+        "71000|a|a|server-started",
+        "71000|a|a|writable",
+    ]);
+    assert_eq!(why, "a could not reach the store");
+    assert!(length.starts_with("1 min 1"), "{length}");
 }
