@@ -133,10 +133,8 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
         .compare_follow(&target, soon())
         .await
         .unwrap();
-    assert!(
-        matches!(change, FollowChange::RestartNeeded(_)),
-        "{change:?}"
-    );
+    assert_eq!(change, FollowChange::ReloadNeeded(vec!["passfile".into()]));
+    assert!(standby.data_dir.join("standby.signal").exists());
 
     // Replication logins succeed with the right password and fail with a wrong one.
     let replication = primary.server.settings().replication.clone();
