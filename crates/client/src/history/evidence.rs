@@ -65,7 +65,7 @@ struct Cause<'a> {
     is_interrupted: bool,
     /// A standby took the lock from a silent leader.
     is_deposed: bool,
-    /// The leader key vanished while the leader was running and could reach the store.
+    /// The leader key vanished before its lease had run out.
     is_removed: bool,
     /// The leader's agent found PostgreSQL stopped when it started, and then released the lock.
     was_found_stopped: bool,
@@ -202,7 +202,7 @@ impl LeadershipEnd<'_> {
             .filter(|it| Some(it.at) == writable && promoted.is_some() && !agree(it.at, promoted));
         LeaderChange {
             // The lock was held until its lease had run out.
-            began: if outage == Outage::LockOnly {
+            began: if outage == Outage::LockOnly && cause.expired.is_some() {
                 noticed
             } else {
                 began
@@ -260,13 +260,9 @@ impl LeadershipEnd<'_> {
             self.lost,
         );
         let is_new_agent = state.is_some_and(is!(Event::AgentStarted));
-        let had_store = (self.store_outages(Some(from)).iter())
-            .all(|it| it.1 < earlier(self.lost, SILENCE_MAX_AGE));
-        let has_watched =
-            (self.of(Some(from))).any(|it| it.leader.is_none() && agree(it.at, Some(self.lost)));
-        let is_removed =
-            stop.is_none() && state.is_some() && !is_new_agent && had_store && has_watched;
-        // An agent takes the end of both keys for an expiry.
+        let is_removed = stop.is_none()
+            && own(is!(Event::LeaderKeyRemoved)).is_some_and(|it| agree(it.at, Some(self.lost)));
+        // The other agents take the end of both keys for an expiry.
         let expired = self.before.iter().rev().find_map(|it| match it.event {
             Some(Event::LeaseExpired { ttl }) if !is_removed => Some(ttl),
             _ => None,

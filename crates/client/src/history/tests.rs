@@ -476,19 +476,17 @@ fn a_server_that_stopped_while_its_agent_was_down_has_no_known_start() {
 }
 
 #[test]
-fn a_key_that_vanishes_before_the_eyes_of_its_leader_has_not_expired() {
+fn only_the_leader_knows_that_its_key_has_not_expired() {
     let [own, other] = ["a", "b"].map(|it| format!(r#"50000|{it}||lease-expired|"ttl":"PT20S""#));
-    let lost = r#"40000|a|a|store-lost|"silence":"PT10S""#;
     let again = ["50400|a|a|store-found", "50400|b|a|store-found"];
-    for (lines, cause) in [
+    for (line, cause) in [
         (
-            &[&*own, &other][..],
+            "50000|a||leader-key-removed",
             "the leader key of a was removed from the DCS",
         ),
-        (&[lost, &own, &other], "the lease of a expired"),
-        (&[&other], "the lease of a expired"),
+        (&own, "the lease of a expired"),
     ] {
-        let (_, [_, why, ..]) = explain(&[&["1000|a|a|writable"], lines, &again].concat());
+        let (_, [_, why, ..]) = explain(&[&[line, &other][..], &again].concat());
         assert_eq!(why, cause);
     }
 }

@@ -111,6 +111,8 @@ pub(crate) struct LogState {
 pub(crate) struct LastRecorded {
     /// `None` until the cluster was read.
     pub(super) leader: Option<Option<MemberName>>,
+    /// The end of the last lease that this member has held.
+    pub(super) lease_until: Option<Moment>,
     pub(super) store_away: bool,
     pub(super) store_read: Moment,
     /// `None` unless the server is a primary.

@@ -19,6 +19,9 @@ impl Machine {
         wall: Timestamp,
         actions: &mut Vec<Action>,
     ) {
+        if let crate::Lease::Held { until, .. } = self.lease {
+            self.log.recorded.lease_until = Some(until);
+        }
         let mut changes = Vec::new();
         self.store_changes(&mut changes, now);
         self.server_changes(&mut changes);
@@ -62,16 +65,21 @@ impl Machine {
                 crate::short_lease(&self.global, view).unwrap_or(self.global.ttl),
             )
             .unwrap_or_default();
+            let is_removed = view.is_unlocked()
+                && before.as_ref() == Some(&self.local.name)
+                && self.log.recorded.lease_until > Some(now)
+                && self.server.process.is_alive();
+            let event = match is_removed {
+                true => Some(JournalEvent::LeaderKeyRemoved),
+                false => has_expired.then_some(JournalEvent::LeaseExpired { ttl }),
+            };
             let text = match (before, leader.flatten()) {
                 (None, Some(leader)) => format!("{leader} leads"),
                 (Some(before), Some(leader)) => format!("leader changed from {before} to {leader}"),
                 (Some(before), None) => format!("no member leads; the last leader was {before}"),
                 (None, None) => "no member leads".into(),
             };
-            changes.push((
-                text,
-                has_expired.then_some(JournalEvent::LeaseExpired { ttl }),
-            ));
+            changes.push((text, event));
             self.log.limiter.begin_episode();
         }
         if self.global.pause != self.log.recorded.paused {

@@ -46,6 +46,8 @@ pub enum JournalEvent {
     LeaseExpired {
         ttl: SignedDuration,
     },
+    /// This primary's leader key is gone, although its lease had not run out.
+    LeaderKeyRemoved,
     /// The member stops PostgreSQL, and so ends a leadership if it has one.
     Stopping {
         is_switchover: bool,
