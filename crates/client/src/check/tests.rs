@@ -896,3 +896,17 @@ fn strict_mode_counts_no_standby_that_could_not_follow() {
         );
     }
 }
+
+#[test]
+fn a_winner_that_would_give_up_leaves_the_promotion_to_its_equal() {
+    let cluster = cluster();
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    let problem = Problem::new(ProblemKind::PrePromote, "pg2", "x");
+    member(&mut facts, "pg2").problems = Some(vec![problem]);
+    let sentence = judge(&facts, None).settled().sentence();
+    assert!(
+        sentence
+            .contains("but pg2 has a critical problem [member.pre-promote]: pg3 would take over"),
+        "{sentence}"
+    );
+}

@@ -189,8 +189,8 @@ impl Facts<'_> {
         if self.global.pause {
             return Err("the cluster is paused; `primacy resume` ends the pause".into());
         }
-        let candidate = forecast.winners.first().ok_or(NO_CANDIDATE)?;
-        fatal_problem(leader, forecast, problems, self.is_strict()).map_or(Ok(candidate), Err)
+        forecast.winners.first().ok_or(NO_CANDIDATE)?;
+        promotable(leader, forecast, problems, self.is_strict())
     }
 
     fn successor_in_switchover<'a>(
@@ -213,7 +213,7 @@ impl Facts<'_> {
         let obstacle = hang_advice(self.cluster, Some(candidate))
             .or_else(|| self.unfinished_recovery(candidate))
             .or_else(|| self.missing_stream(candidate))
-            .or_else(|| fatal_problem(leader, forecast, problems, self.is_strict()));
+            .or_else(|| promotable(leader, forecast, problems, self.is_strict()).err());
         obstacle.map_or(Ok(candidate), Err)
     }
 
@@ -279,27 +279,34 @@ fn of_winners<'a>(
     (problems.iter()).filter(move |it| it.severity == Severity::Critical && is_winner(&it.member))
 }
 
-/// Returns the problem that would prevent the promotion.
-fn fatal_problem(
+/// Returns the first of the winners that could be promoted, or the problem that would prevent the promotion.
+fn promotable<'a>(
     leader: &MemberName,
-    forecast: &Forecast,
+    forecast: &'a Forecast,
     problems: &[Problem],
     is_strict: bool,
-) -> Option<String> {
+) -> Result<&'a MemberName, String> {
     let of_store =
         |kind| (problems.iter()).find(|it| it.is(kind) && it.severity == Severity::Critical);
     if let Some(Problem { id, .. }) = of_store(ProblemKind::StoreNoMajority) {
-        return Some(format!(
+        return Err(format!(
             "the store would have no majority without {leader} [{id}]"
         ));
     }
     // [sync.names-failed]
     let lacks_names =
         |it: &Problem| is_strict && it.is_about(ProblemKind::InvalidFile, Problem::RELOAD);
-    let of_member = of_winners(forecast, problems).find(|it| is_any(it, &FATAL) || lacks_names(it));
-    of_store(ProblemKind::StoreRefusesWrites)
-        .or(of_member)
-        .map(named)
+    let fatal = Vec::from_iter(
+        of_winners(forecast, problems).filter(|it| is_any(it, &FATAL) || lacks_names(it)),
+    );
+    // A member that cannot write may keep the lock. Each of the others leaves it to the next winner.
+    let of_disk = (fatal.iter().copied()).find(|it| it.is(ProblemKind::CannotWrite));
+    if let Some(problem) = of_store(ProblemKind::StoreRefusesWrites).or(of_disk) {
+        return Err(named(problem));
+    }
+    let mut winners = forecast.winners.iter();
+    let able = winners.find(|name| fatal.iter().all(|it| **name != *it.member));
+    able.ok_or_else(|| fatal.first().map_or(NO_CANDIDATE.into(), |it| named(it)))
 }
 
 /// Returns whether a possible successor is missing commits that no position shows.
