@@ -230,7 +230,7 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
             loss if may_have_lost && (*loss == Loss::Uncounted || is_journal_missing) => format!(
                 "check whether the application misses commits: {from} follows again, and no journal has their number"
             ),
-            _ if let Some(absent) = cluster.absent_members().next() => format!("start the host of {absent}, or replace it"),
+            _ if let Some(absent) = cluster.absent_members().next() => format!("start the host of {absent}. Then run `primacy check`"),
             _ => "nothing: no member reports a problem".into(),
         },
     }
