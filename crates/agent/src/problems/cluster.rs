@@ -86,8 +86,8 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
         } else if let Some(advice) = primacy_ha::Advice::of(cluster, &status.global) {
             text = format!(
                 "{text}. The DCS knows of no earlier leader, so first check that `scope`, `namespace`, and the DCS's hosts are right: \
-                 otherwise a failover creates a second primary. Then start the agent of the last primary, and wait for `ttl`. Only if \
-                 that server has failed for good, run `primacy failover {scope} --candidate {name}`. {name} has the most WAL of the running \
+                 otherwise a failover creates a second primary. Then start all members, and wait for `ttl`. Only if \
+                 the last primary has failed for good, run `primacy failover {scope} --candidate {name}`. {name} has the most WAL of the running \
                  members, but the failover loses all commits that it has not received, and their number is unknown",
                 name = advice.choice.candidate
             );
