@@ -200,7 +200,12 @@ impl LeadershipEnd<'_> {
         let seen_late = self
             .first(to, is!(Event::Writable | Event::CommitsWait))
             .filter(|it| Some(it.at) == writable && promoted.is_some() && !agree(it.at, promoted));
+        // An agent that has stalled notes the end of its lease only when it continues. The fence has stopped the writes before.
+        let has_stalled = doubt == Some(Doubt::Start)
+            && (cause.stop)
+                .is_some_and(|it| cites(it, Rule::LeaseExpired) && agree(it.at, Some(began)));
         LeaderChange {
+            began_earlier: change.began_earlier || has_stalled,
             // The lock was held until its lease had run out.
             began: if outage == Outage::LockOnly && cause.expired.is_some() {
                 noticed

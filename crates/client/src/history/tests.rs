@@ -518,3 +518,9 @@ fn a_leader_key_that_reappears_for_a_moment_ends_no_outage() {
     assert_eq!(why, "a could not reach the store");
     assert!(length.starts_with("1 min 1"), "{length}");
 }
+
+#[test]
+fn a_stalled_leader_does_not_know_when_its_fence_stopped_the_writes() {
+    let (_, [_, _, answer, ..]) = explain_takeover(&["28900|a|a|other||lease.expired"], 18);
+    assert!(answer.starts_with("at least 1.1 s"), "{answer}");
+}
