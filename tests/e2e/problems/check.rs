@@ -42,7 +42,7 @@ async fn planted_faults_as_root() -> Result<()> {
     .await?;
     let (status, text) = run(&cluster, "check").await?;
     ensure!(
-        status == 2 && text.starts_with("A failover would fail"),
+        status == 2 && text.starts_with("A failover would work now, but"),
         "{text}"
     );
     session
