@@ -220,6 +220,7 @@ impl Report {
         };
         let reason = match &self.failover {
             Failover::Fails(reason) => reason.clone(),
+            _ if let Some(drawback) = &self.drawback => drawback.clone(),
             _ if self.blocks_commits => {
                 "commits would wait until a standby returns (synchronous_mode_strict)".into()
             }

@@ -910,3 +910,22 @@ fn a_winner_that_would_give_up_leaves_the_promotion_to_its_equal() {
         "{sentence}"
     );
 }
+
+#[test]
+fn a_switchover_counts_no_former_leader_that_could_not_return() {
+    let mut cluster = synchronous();
+    cluster.members.pop();
+    for (name, kind, blocks_commits) in [
+        ("pg1", ProblemKind::InvalidFile, true),
+        ("pg2", ProblemKind::LoginRefused, true),
+        ("pg2", ProblemKind::InvalidFile, false),
+    ] {
+        let mut facts = facts(&cluster, [9, 9, 9]);
+        facts.global.synchronous_mode_strict = true;
+        let problem = Problem::new(kind, name, "x").about("replication");
+        member(&mut facts, name).problems = Some(vec![problem]);
+        let report = judge(&facts, Some(&"pg2".into())).settled();
+        assert_eq!(report.blocks_commits, blocks_commits, "{name} {kind:?}");
+        assert!(report.require_downtime(Some(Duration::MAX)).is_err());
+    }
+}

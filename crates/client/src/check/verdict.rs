@@ -255,9 +255,27 @@ impl Facts<'_> {
             .winners
             .first()
             .and_then(|it| self.cluster.member(it));
+        // A switchover restarts the leader, which then needs valid files, and the replication login that only standbys have tried.
+        let could_return = |leader: &MemberName| {
+            let has = |name: &MemberName, test: fn(&Problem) -> bool| {
+                problems.iter().any(|it| **name == *it.member && test(it))
+            };
+            let mut standbys = self
+                .cluster
+                .members
+                .iter()
+                .filter(|it| it.name != *leader && self.is_running(it));
+            has_former_leader
+                && !has(leader, |it| it.is(ProblemKind::InvalidFile))
+                && !standbys.all(|standby| {
+                    has(&standby.name, |it| {
+                        it.is_about(ProblemKind::LoginRefused, "replication")
+                    })
+                })
+        };
         let site = winner.and_then(|it| it.data.site.as_deref());
         let can_confirm = |it: &&Member| {
-            (has_former_leader || !self.cluster.is_led_by(&it.name))
+            (!self.cluster.is_led_by(&it.name) || could_return(&it.name))
                 && forecast.winners.first() != Some(&it.name)
                 && self.is_running(it)
                 && !it.data.tags.nosync()
