@@ -138,9 +138,10 @@ pub(crate) fn mount_within(path: &Path) -> Result<Option<PathBuf>, Error> {
     Ok(mount_points()?.into_iter().find(|it| it.starts_with(path)))
 }
 
+pub(super) const MOUNTS: &str = "/proc/self/mountinfo";
+
 /// Lists the mount points. Device numbers would not reveal a bind mount.
 pub(crate) fn mount_points() -> Result<Vec<PathBuf>, Error> {
-    const MOUNTS: &str = "/proc/self/mountinfo";
     let table = crate::read_lossy(MOUNTS).map_err(Error::file("read", MOUNTS))?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(4));
     Ok(points.map(unescape).collect())

@@ -6,7 +6,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use super::directories::{MAX_LINKS, entries, mount_points, unescape};
+use itertools::Itertools;
+
+use super::directories::{MAX_LINKS, MOUNTS, entries, unescape};
 use crate::replica::places::wal_directory;
 use crate::{Error, Settings, read_lossy};
 
@@ -37,10 +39,10 @@ pub fn directories(settings: &Settings) -> Vec<PathBuf> {
 
 /// Fails if a directory is on a volume that `/etc/fstab` mounts at boot, and that is not mounted. Blocks.
 pub fn require_mounted(directory: &Path) -> Result<(), Error> {
-    let (Ok(table), Ok(mounted)) = (read_lossy(FSTAB), mount_points()) else {
+    let (Ok(table), Ok(mounts)) = (read_lossy(FSTAB), read_lossy(MOUNTS)) else {
         return Ok(());
     };
-    match missing(directory, &table, &mounted) {
+    match missing(directory, &table, &mounted_volumes(&mounts, &table)) {
         None => Ok(()),
         Some(volume) => Err(Error::NotPossible(format!(
             "the volume {} is not mounted, and {} is on it. Mount it, or remove it from {FSTAB}",
@@ -48,6 +50,55 @@ pub fn require_mounted(directory: &Path) -> Result<(), Error> {
             directory.display()
         ))),
     }
+}
+
+/// A line of `/proc/self/mountinfo`.
+struct Mount<'a> {
+    id: &'a str,
+    parent: &'a str,
+    device: &'a str,
+    /// The directory of the device's file system that appears at `point`.
+    root: PathBuf,
+    point: PathBuf,
+}
+
+impl<'a> Mount<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (id, parent, device, root, point) = line.split(' ').next_tuple()?;
+        Some(Mount {
+            id,
+            parent,
+            device,
+            root: unescape(root),
+            point: unescape(point),
+        })
+    }
+
+    /// Returns whether this mount only shows the directory that it covers.
+    fn is_bound_onto_itself(&self, all: &[Mount]) -> bool {
+        let parent = (all.iter()).find(|it| it.id == self.parent && it.id != self.id);
+        parent.is_some_and(|parent| {
+            let below = self.point.strip_prefix(&parent.point);
+            parent.device == self.device && below.is_ok_and(|it| parent.root.join(it) == self.root)
+        })
+    }
+}
+
+/// Returns the mount points that have a volume.
+///
+/// systemd binds each directory of `ReadWritePaths=` onto itself, also if its volume is missing. Such a mount counts only if `/etc/fstab`
+/// may have asked for it: with the same path twice, or as a subvolume of Btrfs, which shares the device of its parent.
+fn mounted_volumes(mounts: &str, table: &str) -> Vec<PathBuf> {
+    let all = mounts.lines().filter_map(Mount::parse).collect_vec();
+    let is_listed = |point: &Path| {
+        let mut lines = (table.lines()).filter_map(|it| it.split_whitespace().next_tuple());
+        lines.any(|(device, listed, _, options)| {
+            let is_subvolume = options.split(',').any(|it| it.starts_with("subvol"));
+            unescape(listed) == point && (is_subvolume || unescape(device) == point)
+        })
+    };
+    let volumes = (all.iter()).filter(|it| !it.is_bound_onto_itself(&all) || is_listed(&it.point));
+    volumes.map(|it| it.point.clone()).collect()
 }
 
 fn missing(directory: &Path, table: &str, mounted: &[PathBuf]) -> Option<PathBuf> {
@@ -89,6 +140,44 @@ fn follow_links(path: &Path, links_left: usize) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_is_bound_onto_itself_is_no_volume() {
+        let system = "1 0 8:1 /@ / rw\n2 1 8:1 /@/srv /srv ro\n";
+        for (mounts, line, is_mounted) in [
+            (
+                "3 2 8:1 /@/srv/pg /srv/pg rw",
+                "disk /srv/pg xfs nofail",
+                false,
+            ),
+            (
+                "3 2 8:1 /@/srv/pg /srv/pg rw",
+                "/v /srv/pg none bind",
+                false,
+            ),
+            ("3 2 8:1 /@/v /srv/pg rw", "/v /srv/pg none bind", true),
+            ("3 2 8:2 / /srv/pg rw", "disk /srv/pg xfs nofail", true),
+            (
+                "3 2 8:2 / /srv/pg rw\n4 3 8:2 / /srv/pg rw",
+                "disk /srv/pg xfs nofail",
+                true,
+            ),
+            (
+                "3 2 8:1 /@/srv/pg /srv/pg rw",
+                "/srv/pg /srv/pg none bind,noexec",
+                true,
+            ),
+            (
+                "3 2 8:1 /@/srv/pg /srv/pg rw",
+                "disk /srv/pg btrfs rw,subvol=/@/srv/pg",
+                true,
+            ),
+        ] {
+            let mounted = mounted_volumes(&format!("{system}{mounts}"), line);
+            let found = missing(Path::new("/srv/pg/data"), line, &mounted);
+            assert_eq!(found.is_none(), is_mounted, "{line}: {mounts}");
+        }
+    }
 
     #[test]
     fn only_a_volume_that_would_hide_the_directory_is_missing() {
