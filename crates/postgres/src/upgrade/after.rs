@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::checks::column;
 use super::scratch::jobs;
 use super::{UpgradeMarker, limited};
 use crate::archive::run_restore_command;
@@ -224,10 +223,21 @@ impl Server {
                 directory.display()
             ));
         }
-        let outdated = "SELECT quote_ident(name) FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY 1";
+        let outdated = "SELECT quote_ident(name), installed_version, default_version, \
+            EXISTS (SELECT FROM pg_extension_update_paths(name) WHERE source = installed_version AND target = default_version AND path IS NOT NULL) \
+            FROM pg_available_extensions WHERE installed_version <> default_version ORDER BY 1";
         for (database, rows) in self.query_databases(outdated, deadline).await? {
-            let names = column(&rows).into_iter();
-            work.extend(names.map(|name| format!("in {database}: ALTER EXTENSION {name} UPDATE")));
+            work.extend(rows.iter().map(|row| {
+                let [name, installed, available, has_path] =
+                    [0, 1, 2, 3].map(|index| row.get(index).unwrap_or_default());
+                match has_path {
+                    "t" => format!("in {database}: ALTER EXTENSION {name} UPDATE"),
+                    _ => format!(
+                        "in {database}: the extension {name} has no update path from version {installed} to {available}, \
+                         so follow its own upgrade instructions"
+                    ),
+                }
+            }));
         }
         Ok(work)
     }

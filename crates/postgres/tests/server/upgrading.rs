@@ -357,6 +357,16 @@ fn a_primary_and_its_standby_are_upgraded_without_a_copy() {
                 "{work:?}"
             );
             one.sql("alter extension amcheck update");
+            let version = one.sql("select extversion from pg_extension where extname = 'amcheck'");
+            one.sql("update pg_extension set extversion = '0.1' where extname = 'amcheck'");
+            let work = one
+                .server
+                .work_after_upgrade(soon())
+                .await
+                .unwrap()
+                .join("\n");
+            let advice = format!("amcheck has no update path from version 0.1 to {version}");
+            assert!(work.contains(&advice) && !work.contains("ALTER"), "{work}");
             write_and_replicate(&one, &two).await;
             let history = one
                 .server
