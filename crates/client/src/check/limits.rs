@@ -2,7 +2,7 @@
 
 use itertools::Itertools;
 use primacy_ha::Forecast;
-use primacy_model::{Member, MemberName, Problem, Severity};
+use primacy_model::{Member, MemberName, Problem, Severity, State};
 
 use super::report::Doubt;
 use super::{Facts, Failover, Report, change};
@@ -40,6 +40,14 @@ impl Facts<'_> {
         {
             report.failover = Failover::Fails(reason);
             report.doubt = Some(Doubt::Untested);
+        } else if forecast.winners.is_empty()
+            && !report.is_switchover
+            && let Some(name) = self.unstarted_candidate()
+        {
+            report.failover = Failover::Fails(format!(
+                "the agent of {name} has not started PostgreSQL yet, so its WAL position is unknown"
+            ));
+            report.doubt = Some(Doubt::Untested);
         } else if report.status() == 2
             && !self.global.pause
             && report
@@ -55,6 +63,21 @@ impl Facts<'_> {
                 .collect();
             report.doubt = Some(Doubt::Change { sign, withheld });
         }
+    }
+
+    /// Returns a possible successor whose server is stopped without a fault, while the leader is down. After a boot, its agent first tries
+    /// to compare the WAL with the leader's, and starts the server when the lease has expired.
+    fn unstarted_candidate(&self) -> Option<&MemberName> {
+        let leader = self.cluster.leader_name()?;
+        let is_unstarted = |member: &&Member| {
+            let problems = self.of(&member.name).and_then(|it| it.problems.as_ref());
+            self.state(member) == Some(State::Stopped)
+                && problems.is_some_and(|it| it.iter().all(|it| *it.member != *member.name))
+                && !member.data.tags.nofailover()
+                && (!self.is_synchronous() || self.cluster.sync.has_standby(&member.name))
+        };
+        let member = self.cluster.members.iter().find(is_unstarted)?;
+        (self.of(leader).is_none() && !self.global.pause).then_some(&member.name)
     }
 
     /// Returns why these facts cannot support the promise that a change of leader would work.
@@ -115,6 +138,10 @@ impl Facts<'_> {
             items.extend((!names.is_empty()).then(|| {
                 format!("on {names}: the archive (no restore_command has returned {file})")
             }));
+        }
+        if self.store.majority.is_none() {
+            let quorum = "whether the DCS keeps its quorum without the leader's host (it does not list its servers)";
+            items.push(quorum.into());
         }
         items.extend(self.untested_sites());
         items.extend(NEVER_TESTED.map(String::from));

@@ -131,6 +131,38 @@ fn the_member_with_the_longest_wal_would_take_over() {
 }
 
 #[test]
+fn a_dcs_that_does_not_list_its_servers_is_named_as_untested() {
+    let cluster = cluster();
+    let text = judge(&facts(&cluster, [900, 700, 800]), None).text();
+    assert!(text.contains("whether the DCS keeps its quorum"), "{text}");
+}
+
+#[test]
+fn standbys_that_have_booted_without_their_leader_get_no_verdict() {
+    let mut cluster = synchronous();
+    for member in &mut cluster.members[1..] {
+        member.data.state = Some(State::Stopped);
+    }
+    let stopped = |leader: u64| {
+        let mut facts = facts(&cluster, [leader, 1, 1]);
+        for name in ["pg2", "pg3"] {
+            member(&mut facts, name).status =
+                StatusDocument::from_json(&json!({"state": "stopped"}));
+        }
+        facts
+    };
+    let report = judge(&stopped(0), None);
+    assert_eq!((report.works(), report.status()), (None, 2));
+    assert!(report.sentence().contains("pg2 has not started PostgreSQL"));
+    assert_eq!(judge(&stopped(900), None).works(), Some(false));
+
+    let mut facts = stopped(0);
+    let failure = Problem::new(ProblemKind::StartFailed, "pg2", "no start");
+    member(&mut facts, "pg2").problems = Some(vec![failure]);
+    assert_eq!(judge(&facts, None).works(), Some(false));
+}
+
+#[test]
 fn the_rule_that_excludes_each_member_is_named() {
     let mut cluster = cluster();
     cluster.status.optime = Lsn(3_000_000);
