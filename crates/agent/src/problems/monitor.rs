@@ -266,11 +266,13 @@ impl Monitor {
         let (settings, survey) = (self.server.settings(), memory.survey.as_ref());
         let trials = self.server.write_trials().borrow().clone();
         let saturation = self.server.saturation(deadline()).await;
+        let old_wal = self.server.old_wal(deadline()).await;
         let delivery_problem = self.delivery_problem.borrow().clone();
         let mut findings = [
             of_store.clone(),
             cluster::problems(status, &effective.local),
             server::problems(status, &self.server, survey, disk.as_ref()),
+            Vec::from_iter(old_wal.map(|it| server::old_wal(name, &it))),
             writes::problems(status, &trials),
             steps::problems(status),
             Vec::from_iter(overload::problem(name, saturation)),

@@ -1,5 +1,6 @@
 //! Problems of the local PostgreSQL server.
 
+use std::path::Path;
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -29,6 +30,14 @@ const MIN_FREE_PERCENT: u64 = 5;
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a diverged logical consumer is reported. The agent cannot see its repair, and a failover at night must be seen by day.
 const DIVERGED_CONSUMER_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) fn old_wal(name: &str, directory: &Path) -> Problem {
+    let text = format!(
+        "{} on {name} contains the WAL of an earlier data directory, and takes disk space. Delete it if you do not need that WAL",
+        directory.display()
+    );
+    Problem::new(ProblemKind::OldWal, name, text)
+}
 
 /// Returns the problems that these facts, and the results of the server's earlier operations, show.
 pub(super) fn problems(

@@ -153,6 +153,8 @@ kinds! {
         => "Run `primacy restart CLUSTER --rolling --pending`.";
     DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
         => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
+    OldWal "postgres.old-wal" Warning: "The member was cloned while its `waldir` still contained the WAL of an earlier data directory. The agent renamed that directory to `WALDIR.failed`, where it takes disk space."
+        => "Delete the directory. Keep it only if you need its WAL, for example because the member failed before it had archived all of it.";
     CannotWrite "postgres.cannot-write" Critical: "A disk of the data, of the WAL, or of a tablespace is full, has no inodes left, or is read-only. Or the primary refuses all writing transactions."
         => "Correct what the text names. If it concerns the leader, and a standby is healthy, run `primacy switchover`. Never delete files in `pg_wal`.";
     CheckpointFails "postgres.checkpoint-fails" Warning: "The checkpoints of the primary fail. WAL accumulates, and a former primary cannot be rewound."

@@ -141,6 +141,14 @@ impl Server {
         Ok(locations.map(str::to_owned).collect())
     }
 
+    /// Returns the directory beside `waldir` that keeps the WAL of an earlier data directory, if there is one.
+    pub async fn old_wal(&self, deadline: Instant) -> Option<PathBuf> {
+        let wal = wal_directory(&self.settings().basebackup_options.arguments)?;
+        let find = move || Ok(Some(wal.with_added_extension("failed")).filter(|it| it.is_dir()));
+        let found = self.disk("looking for old WAL", deadline, find).await;
+        found.ok().flatten()
+    }
+
     /// Renames a directory with WAL of this cluster. It is left over if an operator deletes only the data directory.
     async fn set_old_wal_aside(
         &self,

@@ -505,7 +505,8 @@ server_test!(following, an_interrupted_copy_leaves_nothing_elsewhere, {
     assert!(error.contains("space of pg2"), "{error}");
     std::fs::remove_dir_all(&tablespace).unwrap();
     copy().await.unwrap();
-    assert!(scratch.path("wal.failed").exists(), "old WAL was deleted");
+    let old_wal = standby.server.old_wal(soon()).await;
+    assert_eq!(old_wal, Some(scratch.path("wal.failed")));
     standby.start(Some(&primary)).await;
 });
 
