@@ -57,7 +57,7 @@ impl Courier {
         let kind = ProblemKind::NotifyFails;
         self.0.send_replace(result.as_ref().err().map(|error| {
             let text = format!("{name} could not send a notification: {error}");
-            Problem::new(kind, name, format!("{text}. {}", kind.remedy()))
+            Problem::new(kind, name, format!("{text}. {}", kind.short_remedy()))
         }));
         result
     }

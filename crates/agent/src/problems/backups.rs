@@ -364,7 +364,7 @@ fn problem(kind: ProblemKind, subject: &str, text: &str) -> Problem {
     Problem::new(
         kind,
         subject,
-        format!("{text}. {}", kind.remedy().trim_end_matches('.')),
+        format!("{text}. {}", kind.short_remedy().trim_end_matches('.')),
     )
 }
 

@@ -401,7 +401,7 @@ fn blockage(name: &MemberName, document: &StatusDocument) -> Option<Incident> {
         return Some(Incident::new(
             Writes::Stopped,
             happening,
-            ProblemKind::Hang.remedy(),
+            ProblemKind::Hang.short_remedy(),
         ));
     }
     let wait = document.problem(ProblemKind::CommitsWait)?;

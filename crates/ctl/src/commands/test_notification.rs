@@ -25,8 +25,8 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
                     context.print(escape::line(&format!("{name} has sent a test message.")))?;
                     continue;
                 }
-                (412, text) => format!("{text}. {}", ProblemKind::NotifyUnset.remedy()),
-                (502, text) => format!("{text}. {}", ProblemKind::NotifyFails.remedy()),
+                (412, text) => format!("{text}. {}", ProblemKind::NotifyUnset.short_remedy()),
+                (502, text) => format!("{text}. {}", ProblemKind::NotifyFails.short_remedy()),
                 (501, _) => "it runs Patroni, or a release of Primacy before 0.7.0.".to_owned(),
                 (status, _) => format!(
                     "its agent responds with status code {status}. Check ctl.authentication and restapi.allowlist."

@@ -184,7 +184,8 @@ pub(super) fn add_conditions(findings: &mut Vec<Problem>, name: &str, cluster: &
     findings.extend(conditions);
     let no_leader = ProblemKind::NoLeader;
     if cluster.is_unlocked() && !findings.iter().any(|it| it.is(no_leader)) {
-        findings.insert(0, Problem::new(no_leader, name, no_leader.meaning()));
+        let text = "No member holds the leader lock.";
+        findings.insert(0, Problem::new(no_leader, name, text));
     }
     // Every cluster of a store has that store's problems.
     findings.sort_by_key(|it| (it.severity, it.member == Problem::STORE));

@@ -43,264 +43,408 @@ impl ProblemKind {
         }
     }
 
+    /// Returns the remedy that ends a one-line message. The full remedy is too long for that, and may refer to the message itself.
+    pub fn short_remedy(self) -> &'static str {
+        match self {
+            Self::StoreRefusesWrites => {
+                "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set `--auto-compaction-retention`. Otherwise check the store's quota and the agent's permissions."
+            }
+            Self::Hang => {
+                "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`."
+            }
+            Self::BackupMissing | Self::BackupGap => {
+                "Run `primacy backup run` on the leader's host, or wait for the timer."
+            }
+            Self::BackupOld => {
+                "On the leader's host, check `systemctl status primacy-backup.timer primacy-backup`."
+            }
+            Self::BackupDamaged => {
+                "`pgbackrest info --set` names the files. Switch over to a member that can read them, and run `primacy backup run --full`. If that backup is sound, reinitialize the former leader."
+            }
+            Self::BackupBroken => {
+                "Run `primacy backup run --full` on the leader's host, or wait for the timer."
+            }
+            Self::BackupFailed => {
+                "Correct the cause, and run `primacy backup run` on the leader's host."
+            }
+            Self::BackupTestFailed => {
+                "Correct the cause, and run `primacy backup verify` on a standby's host."
+            }
+            Self::BackupUntested => {
+                "Run `primacy backup verify` on a standby's host, and check `systemctl status primacy-backup.timer` on all members."
+            }
+            Self::BackupUnusedCopy => "Repeat the restore, or delete the directory.",
+            Self::BackupUnreachable => {
+                "Compare its `pgbackrest.conf` and its mounts with those of the other members."
+            }
+            Self::NotifyFails => {
+                "To see the command's error, run it as `postgres` on that host. After the fix, run `primacy test-notification`."
+            }
+            Self::NotifyUnset => {
+                "Add the section `notify` to that member's local configuration file, and run `primacy reload`."
+            }
+            _ => self.remedy(),
+        }
+    }
+
     pub fn find(id: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.id() == id)
     }
 }
 
 kinds! {
-    NoLeader "cluster.no-leader" Critical: "No member holds the leader lock."
-        => "`primacy why` prints the reason of each member. The text names the member with the most WAL, and what a failover to it loses.";
-    CommitsWait "cluster.commits-wait" Critical: "No synchronous standby is connected, and `synchronous_mode_strict` is on or the store does not respond. Or one is connected, and confirms nothing."
-        => "Start a standby, or accept commits without one: `primacy edit-config -s synchronous_mode_strict=false`. If it is connected, check its disk and its network.";
-    NoCandidate "cluster.no-candidate" Critical: "No member would win the leader race if the leader were lost now."
-        => "Remove the obstacle that the text names for one of the members, or add a member.";
-    NotPromoted "cluster.not-promoted" Critical: "The leader is still read-only, because replay has not ended, `pre_promote` still runs, or a step fails."
-        => "The agent ends queries that block replay. Check whether `restore_command` or a script hangs.";
-    FalseAlarm "cluster.false-alarm" Warning: "Within the last hour, the standbys replaced a primary that was only silent for a short time. They wait longer for now."
-        => "Set `primary_silence_timeout` to the value in the text, or remove the cause of the pauses.";
-    Untested "cluster.untested" Warning: "The leader has not changed for 180 days. A check finds it."
-        => "Run `primacy drill`.";
-    Versions "cluster.versions" Warning: "The members run different releases of PostgreSQL. A check finds it."
-        => "Complete the update.";
+    NoLeader "cluster.no-leader" Critical:
+        "No member holds the leader lock, so applications cannot write. Usually the primary has failed, and no standby was promoted automatically because it may be missing commits."
+        => "Run `primacy why`, which prints why each member was not promoted. Start all members that are down, above all the former primary. If that is not possible, `primacy list` names the member with the most WAL, and says which commits a forced failover to that member would lose.";
+    CommitsWait "cluster.commits-wait" Critical:
+        "Commits are blocked because no synchronous standby confirms them. Either a synchronous standby is connected and confirms nothing, or none is connected. The primary cannot continue without one while `synchronous_mode_strict` is on or the DCS is unreachable."
+        => "If a synchronous standby is connected, check its disk and its network connection to the primary. If none is connected, start a standby, and repair the DCS if it is down. To leave strict mode and accept unreplicated commits, run `primacy edit-config -s synchronous_mode_strict=false`.";
+    NoCandidate "cluster.no-candidate" Critical:
+        "No member is eligible for promotion. If the leader failed now, there would be no automatic failover, and applications could not write."
+        => "Run `primacy check`, which says for each member why it cannot be promoted. Fix that cause for at least one member, or add a member.";
+    NotPromoted "cluster.not-promoted" Critical:
+        "A member holds the leader lock, but its PostgreSQL server is still read-only, so applications cannot write. The server is still replaying WAL, the `pre_promote` script is still running, or a step of the promotion fails."
+        => "Run `primacy check`, which shows what the promotion is waiting for. On the leader's host, check whether `restore_command` or the `pre_promote` script hangs. The agent automatically ends queries that block replay.";
+    FalseAlarm "cluster.false-alarm" Warning:
+        "Within the last hour, the cluster failed over from a primary that had only stalled for a short time. To avoid another needless failover, the standbys temporarily wait longer for an unresponsive primary."
+        => "Remove the cause of the stalls on the former primary's host or network. To keep the longer wait permanently, set `primary_silence_timeout` with the `primacy edit-config` command that `primacy list` prints.";
+    Untested "cluster.untested" Warning:
+        "The leader has not changed for 180 days, so no recent failover or switchover proves that a promotion still works. `primacy check` finds this problem."
+        => "Run `primacy drill`, which changes the leader, measures the downtime, and switches back. The drill interrupts writes, so choose a quiet time.";
+    Versions "cluster.versions" Warning:
+        "The members run different releases of PostgreSQL, usually because a minor update is unfinished. A failover could therefore move applications to another release. `primacy check` finds this problem."
+        => "Install the same release of PostgreSQL on all members. Then run `primacy restart --rolling --pending`, which restarts the outdated members one at a time.";
 
-    SiteNotSurvived "site.not-survived" Warning: "No member would accept writes after the loss of this site: only the site has each commit, no member outside may lead, or it has half of the embedded store's votes."
-        => "Set `synchronous_cross_site: prefer_remote`, add a member in another site, or move a vote to a witness in a third one. The text names the cause.";
-    BothSitesWritable "site.both-writable" Critical: "Split brain: this cluster and a linked site both accept writes."
-        => "Run `primacy demote-cluster` in the site whose commits you give up. They are saved as files if `pg_wal` still has their WAL.";
-    NoSiteWritable "site.none-writable" Critical: "This is a standby cluster, and the linked site that it follows accepts no writes either."
-        => "If both are standby clusters, run `primacy promote-cluster` in the site that the text names. Otherwise run `primacy check` in the other site.";
-    SiteSuperseded "site.superseded" Critical: "A linked site was promoted in the absence of this one, which stays read-only."
-        => "If that promotion was a test, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.";
-    SiteDisconnected "site.disconnected" Warning: "A linked site does not respond, does not stream from this one, or has returned and is no standby cluster yet."
-        => "Check that site, and PostgreSQL's port between the sites in both directions. The text names the next command.";
+    SiteNotSurvived "site.not-survived" Warning:
+        "If the availability zone that the message names failed, no member would accept writes. Either some commits exist only in that zone, or no member in another zone is eligible for promotion, or the embedded store would lose its quorum."
+        => "Run `primacy check`, which names the cause. If commits exist only in that zone, run `primacy edit-config -s synchronous_cross_site=prefer_remote`. If no member in another zone can be promoted, start or add one. If the embedded store would lose its quorum, start any voting member that is down, or replace a voting member with a witness in a third zone.";
+    BothSitesWritable "site.both-writable" Critical:
+        "Split brain: a primary cluster and the cluster that was its standby cluster both accept writes, so their data diverges. This is expected while you have promoted the standby cluster for a disaster recovery test."
+        => "Choose the cluster whose commits you give up, and run `primacy demote-cluster` on one of its members. Its agents save those commits to files, but only if `pg_wal` still has their WAL. After a long split brain, take a dump of that cluster first.";
+    NoSiteWritable "site.none-writable" Critical:
+        "This cluster is a standby cluster, and the cluster from which it replicates accepts no writes either. Applications can therefore write to neither cluster."
+        => "Run `primacy check`. If both clusters are standby clusters, it names the one with the most WAL: run `primacy promote-cluster` there, unless `primacy switchover-site` is still running. Otherwise run `primacy check` on a member of the other cluster to find out why that cluster accepts no writes.";
+    SiteSuperseded "site.superseded" Critical:
+        "The standby cluster was promoted while this cluster was down. This cluster stays read-only to prevent split brain."
+        => "If the applications now use the other cluster, run `primacy demote-cluster` here, which gives up the commits that only this cluster has. If the promotion was only a test, or the other cluster has failed permanently, run `primacy promote-cluster` here to accept writes again.";
+    SiteDisconnected "site.disconnected" Warning:
+        "Replication between a primary cluster and its standby cluster is interrupted, so the data for disaster recovery is getting out of date. The other cluster does not respond, does not stream from this cluster, or has returned after a failure and has not been demoted to a standby cluster yet."
+        => "Run `primacy check` in both clusters: it prints the next command to run. Also check that the firewalls allow connections to PostgreSQL's port between the two clusters, in both directions.";
 
-    StoreUnreachable "store.unreachable" Critical: "A member cannot use the store. A primary stops accepting writes, unless failsafe mode or a pause is on."
-        => "Check the store and the network with `primacy store status`.";
-    StoreRefusesWrites "store.refuses-writes" Critical: "The store responds, and refuses writes. The leader keeps its lock, but no failover is possible, and `list` shows old values."
-        => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set `--auto-compaction-retention`. Otherwise check the store's quota and the agent's permissions.";
-    StoreNoMajority "store.no-majority" Critical: "Too few members of the store respond, or would respond after the loss of the leader's host."
-        => "Start the missing members, and open the port between all of them. `primacy store recover` is only for an embedded store whose majority is lost permanently.";
-    StoreMemberSilent "store.member-silent" Warning: "A member of the store does not respond. For other stores than the embedded one, a check finds it."
-        => "Start it. Replace it only if it is lost permanently.";
-    StoreSize "store.size" Warning: "The store has an even number of members. It survives no more losses than with one member fewer."
-        => "Add a member. For the embedded store, a witness is enough.";
-    StoreVoters "store.voters" Warning: "In a cluster of `primacy init`, other voters would survive more failures. A check finds it."
-        => "The agents usually move the votes within seconds. Otherwise run the commands in the message.";
-    Indispensable "member.indispensable" Warning: "The loss of one host would stop writes: the embedded store needs its vote, or strict synchronous mode needs its standby. A check finds it."
-        => "Start the missing hosts, or add a member. For the store, a witness is enough.";
-    StoreRelease "store.release" Warning: "This release of etcd can confirm an expired lease while its disk hangs. It is reported while a member runs Patroni or Primacy 0.1.0; later releases verify each renewal."
-        => "Update etcd to 3.4.31, 3.5.13, or later.";
-    StoreSlow "store.slow" Warning: "A read took more than a quarter of `retry_timeout`. A check finds it."
-        => "Check the disks and the network of the store, or raise `retry_timeout` and `ttl`.";
-    StoreAddress "store.address" Warning: "A member of the store advertises an address that only its own host can reach. A check finds it."
-        => "Correct the advertised address: for etcd, `advertise-client-urls`.";
+    StoreUnreachable "store.unreachable" Critical:
+        "A member cannot reach the DCS, so it cannot take part in a failover. If it is the leader, its primary stops accepting writes, by default after about a minute at the latest. The primary continues in maintenance mode, and also with `failsafe_mode: true` while all other members respond."
+        => "Run `primacy store status` on that member, which shows the members of the DCS that do not respond. Start them, or repair the network connection to them.";
+    StoreRefusesWrites "store.refuses-writes" Critical:
+        "The DCS responds, but refuses writes, for example because it is full. The leader keeps its lock, so the primary keeps running. However, no failover is possible, and `primacy list` shows outdated values."
+        => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set etcd's option `--auto-compaction-retention` so that it does not fill up again. Otherwise check the quota of the DCS, and the agent's permissions in the DCS.";
+    StoreNoMajority "store.no-majority" Critical:
+        "The DCS has lost its quorum, or would lose it if the leader's host failed. Without a quorum, no failover is possible, and by default the primary stops accepting writes after about a minute at the latest."
+        => "Run `primacy store status`, and start the members of the DCS that are down. Check that the firewalls allow connections between all of them. Use `primacy store recover` only for the embedded store, and only if a majority of its voting members can never return.";
+    StoreMemberSilent "store.member-silent" Warning:
+        "A member of the DCS is unresponsive, is still catching up, or cannot reach another member of the DCS. The DCS therefore tolerates fewer additional failures. The agents monitor only the embedded store for this problem; for an external DCS, `primacy check` finds it."
+        => "Run `primacy store status` to see which member is affected, and start that member. If it already runs, check its disk space, its certificates, and the firewall. Replace the member only if it has failed permanently.";
+    StoreSize "store.size" Warning:
+        "The DCS has an even number of members, which adds no fault tolerance. For example, four members survive one failure, and so do three."
+        => "Add a member to the DCS. For the embedded store, it is enough to add a witness, which is a voting member without PostgreSQL.";
+    StoreVoters "store.voters" Warning:
+        "The embedded store would survive more failures if other hosts were its voting members. This applies only to clusters created with `primacy init`. `primacy check` finds this problem."
+        => "The agents usually change the voting members automatically within seconds. If the problem remains, run the `primacy store members` commands that `primacy check` prints.";
+    Indispensable "member.indispensable" Warning:
+        "The failure of a single host would stop writes. Either the embedded store needs that host for its quorum, or `synchronous_mode_strict` is on and that host has the only standby that can confirm commits. `primacy check` finds this problem."
+        => "Start the hosts that are down, or add a member. For the quorum of the embedded store, it is enough to add a witness, which is a voting member without PostgreSQL.";
+    StoreRelease "store.release" Warning:
+        "This release of etcd can confirm an expired lease while its disk hangs, so a former leader could believe that it still holds the leader lock. Primacy protects itself by verifying each renewal. The problem is reported only while a member runs Patroni, or an early release of Primacy without that protection."
+        => "Update etcd to 3.4.31, 3.5.13, or a later release.";
+    StoreSlow "store.slow" Warning:
+        "A read from the DCS took more than a quarter of `retry_timeout`. If the DCS gets slower, the leader may fail to renew its lock in time, and writes may stop. `primacy check` finds this problem."
+        => "Check the disks and the network of the DCS. If you cannot make the DCS faster, raise `retry_timeout` and `ttl` with `primacy edit-config`.";
+    StoreAddress "store.address" Warning:
+        "A member of the DCS advertises a local address, such as 127.0.0.1, at which agents on other hosts cannot reach it. `primacy check` finds this problem."
+        => "Configure that member of the DCS to advertise an address that all hosts can reach. For etcd, the setting is `advertise-client-urls`.";
 
-    Unreachable "member.unreachable" Warning: "The agent does not respond to `check`, or refuses its request."
-        => "Start the agent, or correct the section `ctl` of the configuration.";
-    Stopped "member.stopped" Warning: "PostgreSQL does not run on a member, or the member is gone and the leader still retains its slot. A check finds it."
-        => "Start the member, or wait for its copy or restart. If you have removed it, run `primacy forget`.";
-    Address "member.address" Critical: "Two members publish one address, or another server or agent responds at a member's address."
-        => "Correct `postgresql.connect_address` or `restapi.connect_address` in the member's file, then run `primacy reload`.";
-    Isolated "member.isolated" Warning: "An agent cannot reach the REST API of another one, or is refused there. The leader race, the fast failover, and failsafe mode need these requests. A check finds it."
-        => "Check the firewall, the section `ctl` of the caller, and `restapi.allowlist` of the other member.";
-    Differs "member.differs" Warning: "Clients would notice a difference between the leader and a member that may take over: in settings, access rules, extensions, libraries, collations, certificates, or scripts. A check finds it."
-        => "Make the members equal, preferably with `primacy edit-config`, or tag the member `nofailover`.";
-    PrePromote "member.pre-promote" Critical: "The program of `pre_promote` is missing or not executable, so the member would give up its promotion. A check finds it."
-        => "Install the program, or correct `postgresql.pre_promote`.";
-    MissingFile "member.missing-file" Warning: "A program of PostgreSQL, of a callback, or of all replica methods cannot be run, or a preloaded library is missing. Without `pg_ctl`, this is critical. A check finds it."
-        => "Install the file, or correct the setting.";
-    CannotTakeOver "member.cannot-take-over" Warning: "A rule excludes the member from the leader race, and the configuration does not ask for that. A check finds it."
-        => "Remove the obstacle that the text names.";
-    Clock "member.clock" Warning: "The clocks of the member and of the leader differ by 5 s or more. Leases do not depend on them; schedules and logs do."
-        => "Run NTP on all hosts.";
-    Overloaded "member.overloaded" Warning: "Within the last minute, a lack of CPU time made PostgreSQL miss a query of its agent, or made the leader renew its lease late. After a late renewal, the agent skips the tests of `check`."
-        => "Limit concurrent queries, set `LimitNICE=-15` in the agent's unit, or raise `ttl`.";
-    Promised "member.promised" Warning: "The member has given a failsafe promise, and does not take over before it ends."
-        => "Restore the leader's connection to the store. If it has not failed, protect the REST API.";
-    LostWal "member.lost-wal" Warning: "A member has less WAL than it had before, for example after the return of a snapshot, or with a wrong volume. It does not lead until it has caught up."
-        => "Attach the right volume. If no member leads, start all others. The text then names the one with the most WAL, and what a failover to it loses.";
-    Restored "member.restored" Warning: "A point-in-time restore has reached its target, and does not lead by itself, because the store describes later data."
-        => "To discard all commits after the target, run `primacy failover --candidate` with this member before you start the others. To keep them, start the others.";
-    LostCommits "member.lost-commits" Warning: "A member had commits that the leader lacks, and saved them before the repair of its data. Clients may have seen them succeed. It is reported until the directory is removed, or for `postgresql.salvage.keep`."
-        => "On that member's host, run the command in the text as `postgres`, in the directory that the text names. Take the rows that you need from the new schema, then remove the directory.";
-    StepFails "member.step-fails" Warning: "A step of the agent, such as a change of PostgreSQL's configuration or a promotion, keeps failing. On the leader, this is critical, except for slots, the history, and the repair of a changed file."
-        => "Correct what the error in the text names. The agent keeps trying.";
-    Unfenced "member.unfenced" Warning: "The fence does not run, or a required watchdog device cannot be used."
-        => "The log of the agent contains the reason.";
+    Unreachable "member.unreachable" Warning:
+        "The agent of a member does not respond to `primacy check`, or refuses its request, so that member could not be tested. If the agent is down, the member cannot be promoted."
+        => "If the agent is down, run `systemctl start primacy` on its host. If it runs, check the firewall, and check the credentials and certificates in the section `ctl` of the configuration file that your command uses.";
+    Stopped "member.stopped" Warning:
+        "PostgreSQL is not running on a member, or the member has disappeared from the DCS while the leader still retains WAL for it in a replication slot. The member serves no reads, and cannot be promoted. `primacy check` finds this problem."
+        => "If `primacy list` shows that the member is being cloned or restarted, wait. Otherwise start its host and its agent, and check that the agent can reach the DCS. If you have removed the member permanently, run `primacy forget MEMBER` to drop its slot.";
+    Address "member.address" Critical:
+        "The address that a member publishes does not lead to that member. Two members publish the same address, another server or agent responds there, or it is a loopback address. After a failover, standbys and clients could connect to the wrong server."
+        => "Fix `postgresql.connect_address` or `restapi.connect_address` in that member's local configuration file. Then run `primacy reload`.";
+    Isolated "member.isolated" Warning:
+        "One agent cannot reach the REST API of another agent, or its requests are refused there. Agents need these requests to choose the best standby for promotion, for fast failovers, and for failsafe mode. `primacy check` finds this problem."
+        => "Run `primacy check`, which names both members. Check the firewall between them, the section `ctl` in the local configuration file of the calling member, and `restapi.allowlist` on the other member.";
+    Differs "member.differs" Warning:
+        "A standby that may be promoted differs from the leader in a way that applications would notice after a failover. The difference is in parameters, access rules, extensions, libraries, collations, certificates, or scripts. `primacy check` finds this problem."
+        => "Run `primacy check`, which lists the differences, and remove them. Change parameters and access rules with `primacy edit-config`, so that they apply to all members. If the difference is intended, give the standby the tag `nofailover`.";
+    PrePromote "member.pre-promote" Critical:
+        "The script in `postgresql.pre_promote` is missing or not executable on a member. In a failover, that member would cancel its promotion. `primacy check` finds this problem."
+        => "Install the script on that member's host and make it executable, or fix the path in `postgresql.pre_promote`.";
+    MissingFile "member.missing-file" Warning:
+        "A member cannot run a PostgreSQL binary or a callback script, can run none of its methods for creating a replica, or is missing a preloaded library. The next operation that needs the file will fail. A missing `pg_ctl` is critical unless the member has the tag `nofailover`, because a promotion needs `pg_ctl`. `primacy check` finds this problem."
+        => "Run `primacy check`, which names the file. Install the file on that member's host, or fix the setting that refers to it.";
+    CannotTakeOver "member.cannot-take-over" Warning:
+        "A member is not eligible for promotion, although you have not configured it that way. For example, its replication lag is too high, or it has diverged from the leader. A failover must use another member. `primacy check` finds this problem."
+        => "Run `primacy check`, and fix the cause that it names. The message ends with the id of a rule, which `primacy explain ID` describes.";
+    Clock "member.clock" Warning:
+        "The clock of a member differs from the leader's clock by 5 s or more. The leader lock does not depend on the clocks, but scheduled switchovers and restarts do, and so do the times in the logs."
+        => "Synchronize the clocks of all hosts with NTP.";
+    Overloaded "member.overloaded" Warning:
+        "Within the last minute, a member's CPU was so overloaded that a query of its agent timed out, or that the leader renewed its lock late. If the lock expires, the cluster fails over. After a late renewal, the agent skips the tests of `primacy check` to save CPU time."
+        => "Limit the number of concurrent queries. If the leader renews its lock late, also set `LimitNICE=-15` in the agent's systemd unit, so that the agent can raise its own priority, or raise `ttl`.";
+    Promised "member.promised" Warning:
+        "The leader has reported that it cannot reach the DCS, and this member has promised not to become the leader for one `ttl`. Such promises let the primary keep accepting writes without the DCS, but they delay a failover until they expire."
+        => "Repair the leader's connection to the DCS. If that connection has not failed, another client may have requested the promise: protect the REST API, for example with `restapi.authentication`.";
+    LostWal "member.lost-wal" Warning:
+        "A member has less WAL than it had before, for example because its disk was reverted to a snapshot, or the wrong volume is mounted. It may be missing commits, so it is not promoted automatically until it has caught up with a leader. The problem is also reported if the agent does not start PostgreSQL because `pg_resetwal` was run on the data, or the server ran with `wal_level = minimal`."
+        => "If the wrong volume is mounted, mount the right one. If the cluster has no leader, start all other members. `primacy list` then names the member with the most WAL, and says which commits a failover to that member would lose. After `pg_resetwal`, run `primacy reinit MEMBER` if another member is the leader.";
+    Restored "member.restored" Warning:
+        "A point-in-time recovery (PITR) on this member has reached its target, and the cluster has no leader. The member is not promoted automatically, because the DCS shows that the cluster has later commits."
+        => "To discard all commits after the target, run `primacy failover --candidate MEMBER` with this member before you start the other members. To keep those commits, start the other members instead, which undoes the recovery.";
+    LostCommits "member.lost-commits" Warning:
+        "A member had commits that the current leader is missing, and applications may have seen those commits succeed. The agent saved them to a directory before it rewound or reinitialized the member. The problem is reported until you remove that directory, or until the agent removes it after `postgresql.salvage.keep` (30 days by default)."
+        => "Run `primacy check`, which names the directory and a command that loads the saved rows into a new schema. On that member's host, run the command as `postgres` in that directory. Copy the rows that you need from the new schema into your tables, and then remove the directory.";
+    StepFails "member.step-fails" Warning:
+        "An action of the agent, such as a promotion or a change of PostgreSQL's configuration, keeps failing. On the leader this is critical, unless the action only concerns replication slots, the failover history, or the repair of a configuration file that someone has changed."
+        => "Run `primacy check`, which shows the error. Fix its cause, and the agent retries automatically.";
+    Unfenced "member.unfenced" Warning:
+        "A member's protection against split brain does not work. Either the fence is not running, which is the process that kills PostgreSQL if the agent dies or hangs, or a required watchdog device cannot be used. Without the fence, a former primary could keep accepting writes after a failover. Without a required watchdog, the member does not become the leader."
+        => "Run `journalctl -u primacy` on that member's host, and fix the cause that the agent has logged. For a watchdog, check the setting `watchdog.device` and the permissions of that device.";
 
-    LoginRefused "postgres.login-refused" Critical: "PostgreSQL refuses new logins of the superuser or of the replication role. Open sessions hide that until the next restart or failover."
-        => "The text names the remedy for PostgreSQL's error. Usually, correct `postgresql.authentication` or `pg_hba` on every member, then run `primacy reload`.";
-    InvalidFile "postgres.invalid-file" Critical: "A configuration file of PostgreSQL has an error. Changes have no effect, and PostgreSQL would not start again."
-        => "Correct the line that the text names.";
-    ChangedFile "postgres.changed-file" Warning: "Someone has changed a file that the agent writes, and the agent has left the change in place. It does so for edited access rules, and in maintenance mode. The change is lost when the agent writes the file again."
-        => "To keep the change, make it with `primacy edit-config`. To undo it, run `primacy reload`, or end maintenance mode.";
-    UnusableFile "postgres.unusable-file" Warning: "PostgreSQL cannot use a file or a directory that the next start, copy, or rewind needs. A check finds it."
-        => "Correct the owner or the mode of what the text names. Move it out of the data directory only if it is not one of PostgreSQL's files.";
-    StartFailed "postgres.start-failed" Critical: "PostgreSQL did not start, or has crashed twice within a minute."
-        => "Correct what PostgreSQL's error names. The agent keeps trying.";
-    StoppedExternally "postgres.stopped-externally" Warning: "Another program has shut PostgreSQL down, outside a pause. The agent treats that as a failure. It is reported for a minute."
-        => "Use `primacy restart` or `primacy pause`. Disable the distribution's service for PostgreSQL.";
-    OtherService "postgres.other-service" Warning: "Another service would start the member's data at the next boot. That server could be a second primary, or commit without a synchronous standby."
-        => "Disable the service as the text says. On a host of `primacy join`, running that command again also does so.";
-    OtherFiles "postgres.other-files" Warning: "Another program has started PostgreSQL with other configuration files, so the cluster's settings, including synchronous replication, have no effect."
-        => "Run `primacy restart` for the member, or correct `postgresql.config_dir`.";
-    SettingsRefused "postgres.settings-refused" Warning: "PostgreSQL runs, and cannot start with its configured settings."
-        => "Correct the file that the text names, or set the previous value with `primacy edit-config`.";
-    Hang "postgres.hang" Critical: "PostgreSQL runs and does not respond, or refuses every new session with a system error."
-        => "Check the disk with `dmesg`. A primary is replaced after `primary_hang_timeout`.";
-    Outdated "postgres.outdated" Warning: "A newer release of PostgreSQL is installed than the one that runs."
-        => "Run `primacy restart CLUSTER --rolling --pending`.";
-    DiskSpace "postgres.disk-space" Warning: "Less than 5 % of the disk of the data or of the WAL is free."
-        => "Enlarge the disk, or look for slots and an archive that retain WAL. Never delete files in `pg_wal`.";
-    OldWal "postgres.old-wal" Warning: "The member was cloned while its `waldir` still contained the WAL of an earlier data directory. The agent renamed that directory to `WALDIR.failed`, where it takes disk space."
-        => "Delete the directory. Keep it only if you need its WAL, for example because the member failed before it had archived all of it.";
-    CannotWrite "postgres.cannot-write" Critical: "A disk of the data, of the WAL, or of a tablespace is full, has no inodes left, or is read-only. Or the primary refuses all writing transactions."
-        => "Correct what the text names. If it concerns the leader, and a standby is healthy, run `primacy switchover`. Never delete files in `pg_wal`.";
-    CheckpointFails "postgres.checkpoint-fails" Warning: "The checkpoints of the primary fail. WAL accumulates, and a former primary cannot be rewound."
-        => "Correct what the error in the text names.";
+    LoginRefused "postgres.login-refused" Critical:
+        "PostgreSQL refuses new logins of the superuser or of the replication role that the agent uses. Sessions that are already open keep working, so the cluster can look healthy until the next restart or failover, which may then fail."
+        => "Run `primacy check`, which shows PostgreSQL's error and the fix for it. Usually you must fix `postgresql.authentication` or `postgresql.pg_hba` on every member, and then run `primacy reload`.";
+    InvalidFile "postgres.invalid-file" Critical:
+        "One of PostgreSQL's configuration files has an error. The server keeps running, but configuration changes may have no effect, and PostgreSQL would not start again after a stop."
+        => "Run `primacy check`, which names the file, the line, and the error. Fix that line before the next restart or switchover.";
+    ChangedFile "postgres.changed-file" Warning:
+        "Someone has edited a PostgreSQL configuration file that the agent manages. The agent has left the edit in place, because it changes access rules or because maintenance mode is on. The edit will be lost when the agent next writes the file, for example in a failover."
+        => "To keep the change, make it in the dynamic configuration with `primacy edit-config`. To undo an edit of the access rules, run `primacy reload`. The agent undoes other edits when maintenance mode ends, at the latest.";
+    UnusableFile "postgres.unusable-file" Warning:
+        "PostgreSQL cannot use a file or directory that it needs for its next start, or that a base backup or `pg_rewind` must read. The running server may be unaffected until then. `primacy check` finds this problem."
+        => "Run `primacy check`, which names the file or directory, and fix its owner or permissions. Move it out of the data directory only if it is not one of PostgreSQL's own files.";
+    StartFailed "postgres.start-failed" Critical:
+        "PostgreSQL failed to start on a member, has crashed twice within a minute, or was not started because its data directory is unusable. Applications cannot rely on that member until you fix the cause."
+        => "Run `primacy check`, which shows the error, and read PostgreSQL's log on that member. Fix the cause, and the agent tries again automatically. If the data directory is unusable, check its volume and its permissions first. If its data is lost and another member is the leader, `primacy check` says how to clone the data again.";
+    StoppedExternally "postgres.stopped-externally" Warning:
+        "Another program, such as `pg_ctl` or a systemd service, has stopped PostgreSQL outside maintenance mode. The agent treats such a stop as a failure, and starts PostgreSQL again. The problem is reported for one minute."
+        => "To restart PostgreSQL, use `primacy restart`. To keep it stopped, first enter maintenance mode with `primacy pause`. Disable your distribution's own service for PostgreSQL.";
+    OtherService "postgres.other-service" Warning:
+        "At the next boot, another systemd service would start PostgreSQL on this member's data directory, without the agent. That server could become a second primary (split brain), or commit without a synchronous standby."
+        => "Run `primacy check`, which names the service and says how to disable it on that host. If the host was added with `primacy join`, running that command again also disables the service.";
+    OtherFiles "postgres.other-files" Warning:
+        "Another program has started PostgreSQL with other configuration files than those that the agent writes. The dynamic configuration therefore has no effect on this server, not even its settings for synchronous replication."
+        => "Run `primacy restart MEMBER`, so that the agent starts PostgreSQL with its own files. If the agent writes to the wrong directory, fix `postgresql.config_dir` instead.";
+    SettingsRefused "postgres.settings-refused" Warning:
+        "PostgreSQL is running, but a trial start with its configured settings has failed. The server would not start with these settings at its next restart."
+        => "Run `primacy check`, which shows PostgreSQL's error. If a changed parameter is the cause, set its previous value with `primacy edit-config`. If the error names a file, fix that file.";
+    Hang "postgres.hang" Critical:
+        "PostgreSQL is running, but it does not respond, or it refuses every new session with a system error. The usual cause is a disk that hangs. If this is the primary, applications may be unable to write."
+        => "On that member's host, check for disk errors with `dmesg`, and read PostgreSQL's log. If a primary stays unresponsive for `primary_hang_timeout` (60 s by default) and another member can be promoted, the agent kills the primary, and the cluster fails over.";
+    Outdated "postgres.outdated" Warning:
+        "A newer release of PostgreSQL is installed on a member, but the server still runs the previous release. The update takes effect only after a restart."
+        => "Run `primacy restart --rolling --pending`. It restarts the affected members one at a time, and switches over instead of restarting the leader.";
+    DiskSpace "postgres.disk-space" Warning:
+        "Less than 5 % of the disk that holds a member's data directory or WAL is free. When the disk is full, writes fail, and PostgreSQL may stop."
+        => "Enlarge the disk. If `pg_wal` is growing, run `primacy check` to see whether a replication slot or a failing archive retains the WAL. Never delete files in `pg_wal`.";
+    OldWal "postgres.old-wal" Warning:
+        "The member was cloned while its `waldir` still contained the WAL of an earlier data directory. The agent has renamed that directory to `WALDIR.failed`, where it takes disk space."
+        => "Delete the directory that `primacy check` names. Keep a copy if you need its WAL, for example because the member failed before it had archived all of it.";
+    CannotWrite "postgres.cannot-write" Critical:
+        "A member cannot write, because the disk of its data directory, its WAL, or a tablespace is full, has no free inodes, or is read-only. The problem is also reported if the primary refuses all writing transactions, because of `default_transaction_read_only` or to prevent transaction ID wraparound. On a standby with the tag `nofailover`, it is only a warning."
+        => "Run `primacy check`, which names the cause and its fix. If the leader's disk is affected and a standby is healthy, run `primacy switchover`. A switchover does not help against a wraparound: end old transactions, and run `VACUUM` in each database. Never delete files in `pg_wal`.";
+    CheckpointFails "postgres.checkpoint-fails" Warning:
+        "Checkpoints on the primary fail, or none has completed for much longer than `checkpoint_timeout`. WAL accumulates in `pg_wal`. A former primary cannot rejoin either, because `pg_rewind` needs a checkpoint on the new primary."
+        => "Run `primacy check`, or read PostgreSQL's log on the primary, to see why the checkpoints fail. Fix that cause, and the next checkpoint ends the problem.";
 
-    Expiring "credentials.expiring" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles expires within 14 days. Certificates with a short lifetime are reported later, and those of `primacy init` half a year ahead."
-        => "Renew the certificate and run `primacy reload`; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
-    Expired "credentials.expired" Warning: "A certificate in use, one of its authorities, or the password of one of the agent's roles has expired. Open connections hide that until the next restart or failover."
-        => "Renew the certificate and send SIGHUP to the agent; in a cluster of `primacy init`, run `primacy invite` and `primacy join --renew`. Or give the role a later `VALID UNTIL`.";
+    Expiring "credentials.expiring" Warning:
+        "A certificate in use, one of its CA certificates, or the password of one of the agent's roles expires soon, usually within 14 days. New connections will fail after that. Short-lived certificates are reported closer to their expiry. Certificates from `primacy init` are reported half a year ahead if they have the default lifetime of ten years."
+        => "Run `primacy check`, which names the certificate or the role. In a cluster created with `primacy init`, renew each host's certificate with `primacy invite` and `primacy join --renew`. Otherwise replace the certificate files, and run `primacy reload`. For a password, run `ALTER ROLE name VALID UNTIL` with a later date on the primary.";
+    Expired "credentials.expired" Warning:
+        "A certificate in use, one of its CA certificates, or the password of one of the agent's roles has expired, so new connections that need it fail. Connections that are already open keep working, so the cluster can look healthy until the next restart or failover."
+        => "In a cluster created with `primacy init`, renew each host's certificate with `primacy invite` and `primacy join --renew`. Otherwise replace the certificate files, and run `systemctl reload primacy` on that host, which sends SIGHUP to the agent. For a password, run `ALTER ROLE name VALID UNTIL` with a later date on the primary.";
 
-    NeedsCopy "replica.needs-copy" Warning: "A member of a linked standby cluster has WAL that the primary site lacks, and cannot be rewound."
-        => "First dump the rows that you need: commits are saved as files only if `pg_wal` still has their WAL. Then run `primacy reinit` for the member, even if it leads.";
-    NotStreaming "replica.not-streaming" Warning: "A standby receives no WAL from its upstream."
-        => "The text contains the upstream's error and the remedy.";
-    NotOpen "replica.not-open" Warning: "A standby runs and accepts no connections, because it has not replayed enough WAL."
-        => "The text names what it waits for. If its WAL position does not advance, read PostgreSQL's log.";
-    CannotFollow "replica.cannot-follow" Critical: "A member cannot connect for replication to another one that may become the leader. A check finds it."
-        => "Permit the connection in `postgresql.pg_hba` of the other member, and in the firewall.";
-    Diverged "replica.diverged" Warning: "A standby may have rows that the leader does not have. It serves no reads and cannot take over."
-        => "Wait while a rewind is pending. Otherwise run `primacy reinit` for it, which saves its commits as files if `pg_wal` still has their WAL.";
-    NewerCopy "replica.newer-copy" Critical: "The leader has lost commits that this member has, for example because its disk has returned to an earlier state. The member keeps its data, serves no reads, and does not follow."
-        => "Save the rows that you need from this member, then run `primacy reinit` for it. Or give up the leader's later commits: stop its agent, and run `primacy failover --candidate` with this member.";
-    OtherHistory "replica.other-history" Critical: "A Patroni member has replayed WAL that the primary never wrote, on a timeline of the same number. It lacks the primary's later commits, but serves reads and can take over. A check finds it."
-        => "Save the rows that you need from this member, then run `primacy reinit` for it.";
-    OtherSystem "replica.other-system" Critical: "The upstream has another system identifier, as after its major upgrade or a new `initdb`. The member keeps its data and can be promoted, but receives no WAL."
-        => "Correct `standby_cluster.host`. If the upstream was replaced on purpose, create this cluster again from it.";
-    ReplayDelayed "replica.replay-delayed" Warning: "Replay waits for a query, or is paused. A promotion takes longer."
-        => "End the query, or lower `max_standby_streaming_delay`. Resume paused replay.";
-    ReplayLag "replica.replay-lag" Warning: "A standby needs several seconds to replay the WAL that it has received. Until then, it could accept no writes as the primary, and confirm no commits of a new one."
-        => "Check its disk and its CPU, or slow down bulk writes. `primacy check` shows the effect on a failover.";
-    CopyFailed "replica.copy-failed" Warning: "A new copy of the data failed, or its checks did. It is reported until a copy succeeds, or until a reload."
-        => "Correct what the text names. An empty member tries again; otherwise, repeat `primacy reinit`.";
-    CopyStalled "replica.copy-stalled" Warning: "A copy or a rewind gets no data from its source. The agent begins again if the source is replaced, or after ten minutes at the latest."
-        => "Check the source's host, disk, and network. `primacy reinit --force` begins a new copy at once.";
-    NoRewind "replica.no-rewind" Warning: "`use_pg_rewind` is on, and pg_rewind would fail. A former leader would need a new copy."
-        => "The text names the missing setting, privilege, or program.";
+    NeedsCopy "replica.needs-copy" Warning:
+        "A member of a standby cluster has WAL that the primary cluster is missing, and `pg_rewind` cannot repair it. The member cannot replicate until you reinitialize it."
+        => "First dump the rows that you need from this member, because the agent can save its commits to files only if `pg_wal` still has their WAL. Then run `primacy reinit MEMBER`, even if this member is the standby leader.";
+    NotStreaming "replica.not-streaming" Warning:
+        "A standby is not streaming WAL from its upstream, the server from which it should replicate. Reads on the standby may return outdated data, and a failover to it could lose commits."
+        => "Run `primacy check`, which shows the upstream's error and the fix for it. If it shows no error, read PostgreSQL's log on the standby.";
+    NotOpen "replica.not-open" Warning:
+        "A standby is running, but accepts no connections yet, because it has not replayed enough WAL."
+        => "Run `primacy check`, which says what the standby is waiting for. If its WAL position does not advance, read PostgreSQL's log on the standby. If the log says that a WAL segment has been removed, and no archive has that segment, run `primacy reinit MEMBER`.";
+    CannotFollow "replica.cannot-follow" Critical:
+        "A member cannot open a replication connection to another member that may become the leader. After a failover to that other member, it would stop replicating. `primacy check` finds this problem."
+        => "Run `primacy check`, which names both members and the error. Allow the connection in `postgresql.pg_hba` of the other member and in the firewall, and check the password of the replication role.";
+    Diverged "replica.diverged" Warning:
+        "A standby may have rows that the leader does not have, usually because it was the primary before a failover. The problem is also reported if an interrupted `pg_rewind` has left the data unusable. Until it is repaired, the standby serves no reads, and is not eligible for promotion."
+        => "Run `primacy check`. If it says that a rewind is pending, wait for the agent to run `pg_rewind`. Otherwise run `primacy reinit MEMBER`, which replaces the standby's data. The agent first saves the standby's own commits to files, if `pg_wal` still has their WAL.";
+    NewerCopy "replica.newer-copy" Critical:
+        "The leader has lost commits that this standby still has, for example because the leader's disk was reverted to a snapshot. The standby keeps its data, but does not replicate or serve reads."
+        => "To keep the leader's data, export the rows that you need from the standby, and then run `primacy reinit STANDBY`. To keep the standby's data, stop the leader's agent, and run `primacy failover --candidate STANDBY`. That failover discards the leader's later commits.";
+    OtherHistory "replica.other-history" Critical:
+        "A standby that runs Patroni has diverged without noticing it: it has replayed WAL that the primary never wrote, on a timeline with the same ID. It is missing the primary's later commits, but it still serves reads and can be promoted, which would lose those commits. `primacy check` finds this problem."
+        => "Export the rows that you need from this standby. Then run `primacy reinit MEMBER`, which replaces its data.";
+    OtherSystem "replica.other-system" Critical:
+        "The server from which this member should replicate has a different system identifier, for example after a major upgrade or a new `initdb` there. The member keeps its data and can be promoted, but it receives no WAL."
+        => "If `standby_cluster.host` names the wrong server, fix it with `primacy edit-config`. If that server was upgraded or replaced on purpose, create this standby cluster again from it.";
+    ReplayDelayed "replica.replay-delayed" Warning:
+        "WAL replay on a standby is blocked by a query, or has been paused. Reads on the standby return outdated data, and its promotion would take longer."
+        => "If a query blocks replay, end it with the `pg_terminate_backend()` call that `primacy check` prints, or lower `max_standby_streaming_delay`. If replay is paused, run `SELECT pg_wal_replay_resume()` on the standby.";
+    ReplayLag "replica.replay-lag" Warning:
+        "A standby needs several seconds to replay the WAL that it has received. Until replay finishes, it can neither accept writes after a promotion nor confirm commits for a new primary."
+        => "Check the standby's disk and CPU, or throttle bulk writes on the primary. `primacy check` shows how much the lag would delay a failover.";
+    CopyFailed "replica.copy-failed" Warning:
+        "A member could not clone the database, because the base backup or one of the checks before it failed. The problem is reported until a clone succeeds, or until you reload the agent."
+        => "Run `primacy check`, which shows the error, and fix its cause. If the member's data directory is empty, the agent tries again automatically. Otherwise run `primacy reinit MEMBER` again.";
+    CopyStalled "replica.copy-stalled" Warning:
+        "A clone or a `pg_rewind` receives no data from its source server, so the member stays unavailable. The agent starts again if another member replaces the source, or after ten minutes at the latest. However, it never interrupts a custom clone method while the source responds."
+        => "Check the host, disk, and network of the source server. To cancel the attempt and start a new clone immediately, run `primacy reinit MEMBER --force`.";
+    NoRewind "replica.no-rewind" Warning:
+        "`use_pg_rewind` is on, but `pg_rewind` would fail. After a failover, the former primary could not be rewound, and would have to be reinitialized before it can rejoin the cluster."
+        => "Run `primacy check`, which names the setting, privilege, or binary that `pg_rewind` is missing, and provide it.";
 
-    SlotRetainsWal "slot.retains-wal" Warning: "A slot retains more than 256 MB of WAL without a consumer, or more than four times `max_wal_size` with one."
-        => "Start or repair the consumer. Drop the slot only if the consumer is gone permanently, or if the disk would fill: the consumer may then need a new copy. `max_slot_wal_keep_size` has the same cost.";
-    SlotExpired "slot.expired" Warning: "A member was absent for `member_slots_ttl`, so its slot was dropped. It is reported for an hour."
-        => "If the member returns and does not stream, run `primacy reinit` for it.";
-    SlotIncomplete "slot.incomplete" Warning: "A logical slot needs WAL that the member lacks, or a standby lacks a failover slot of the primary. The consumer cannot continue on this member."
-        => "Let the consumer catch up before a switchover. For failover slots, set `sync_replication_slots` and `hot_standby_feedback`.";
-    SlotDiverged "slot.diverged" Warning: "A logical consumer may have read WAL of a former primary that the new one lacks. It may then also miss changes of the new primary. It is reported for a day, or until the agent restarts."
-        => "Compare the consumer's data with the primary's, or copy it again. From PostgreSQL 17 on, synchronous mode protects slots with the option `failover`.";
-    SlotUnknown "slot.unknown" Warning: "A slot on the leader belongs to no member and is not in `slots` or `ignore_slots`, or a slot existed before its server joined the cluster. A failover loses it."
-        => "Add it to `slots` or `ignore_slots`. Drop it only if its consumer is gone permanently.";
-    SubscriptionAsynchronous "subscription.asynchronous" Warning: "In synchronous mode, a subscription confirms rows to its publisher before a standby has them. A failover can lose those rows, and waits for the leader's lease."
-        => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in its database. For pglogical, set `pglogical.synchronous_commit = on`.";
-    SubscriptionCannotConnect "subscription.cannot-connect" Warning: "The leader can log in to the publisher of a subscription, and a member that may take over cannot. Or the subscription has stopped, and the leader cannot. Only `primacy check` finds it."
-        => "Admit all members in the publisher's `pg_hba.conf` and firewall, and give each the password file or certificate that the connection needs.";
+    SlotRetainsWal "slot.retains-wal" Warning:
+        "A replication slot retains so much WAL that `pg_wal` may fill the disk. A slot without a connected consumer is reported above 256 MB. A slot with a consumer is reported if it also exceeds four times `max_wal_size`."
+        => "Start or repair the slot's consumer. Drop the slot only if the consumer is gone permanently, or if the disk would otherwise fill up, because you may then have to reinitialize the consumer. Limiting the WAL with `max_slot_wal_keep_size` has the same risk. For a member that is gone permanently, run `primacy forget MEMBER`.";
+    SlotExpired "slot.expired" Warning:
+        "The leader has dropped the replication slot of a member that was absent for `member_slots_ttl`. The WAL that this member needs to catch up may therefore be gone. The problem is reported for one hour."
+        => "If the member returns and does not start streaming, run `primacy reinit MEMBER`. If you have removed the member permanently, you need not do anything.";
+    SlotIncomplete "slot.incomplete" Warning:
+        "A member is missing WAL that a logical replication slot needs, or a standby is missing one of the primary's failover slots. The slot's consumer could not continue on this member after a failover."
+        => "On a standby, let the consumer catch up before you switch over to that member. If a failover slot is missing, turn on `sync_replication_slots` and `hot_standby_feedback`. If the leader itself is missing the WAL, drop the slot, and copy the consumer's data again.";
+    SlotDiverged "slot.diverged" Warning:
+        "The consumer of a logical replication slot may have received changes from the former primary that a failover has removed. It may also miss the first changes of the new primary. The problem is reported for one day, or until the agent restarts."
+        => "Compare the consumer's data with the data on the primary, or copy the data again. From PostgreSQL 17 on, you can prevent this problem by using synchronous mode and creating the slot with the option `failover`.";
+    SlotUnknown "slot.unknown" Warning:
+        "A failover would lose a replication slot, because Primacy does not manage it. The slot belongs to no member, and is listed in neither `slots` nor `ignore_slots`. It is either on the leader, or it existed before its server joined the cluster."
+        => "To keep the slot across failovers, add it to `slots` with the `primacy edit-config` command that `primacy check` prints. If you manage the slot yourself, add it to `ignore_slots`. Drop the slot only if its consumer is gone permanently.";
+    SubscriptionAsynchronous "subscription.asynchronous" Warning:
+        "The cluster uses synchronous mode, but a logical replication subscription confirms rows to its publisher before a standby has them. A failover can lose those rows. It also takes longer, because it must wait until the leader lock expires."
+        => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in the subscription's database. For pglogical, set the parameter `pglogical.synchronous_commit` to `on`.";
+    SubscriptionCannotConnect "subscription.cannot-connect" Warning:
+        "A standby that may be promoted cannot log in to the publisher of a subscription, although the leader can. The subscription would stop after a failover to that standby. The problem is also reported if the subscription has already stopped, and the leader cannot log in. This problem is found only when you run `primacy check`."
+        => "Allow connections from all members in the publisher's `pg_hba.conf` and firewall. Give each member the password file or the certificate that the subscription's connection needs.";
 
-    ArchiveUnset "archive.unset" Warning: "`archive_mode` is on without a command or library, so WAL accumulates."
-        => "Set `archive_command`.";
-    ArchiveFails "archive.fails" Warning: "The last attempt to archive WAL failed, or a file has waited for more than a minute. WAL accumulates."
-        => "PostgreSQL's log contains the output of the command.";
-    RestoreFails "archive.restore-fails" Warning: "`restore_command` hangs, or fails in a way that would end PostgreSQL. The standby runs without it, and can only stream."
-        => "Repair the archive or the command. The agent tries it every five seconds, and adds it again when it works.";
-    ArchiveUnreadable "archive.unreadable" Warning: "`restore_command` returns the last archived file on the leader, but not on a member that may take over. That member probably could not archive either. Only `primacy check` finds it."
-        => "Compare the member's mounts, keys, and configuration of the archive with the leader's.";
-    ArchiveNotShared "archive.not-shared" Warning: "`archive_command` copies WAL to a directory in which a member that may take over does not find the leader's last file. Only `primacy check` finds it. It changes the exit status only if that member lacks the directory."
-        => "Mount the same storage on all members, or use `primacy backup enable`. If another program collects the files from each host, acknowledge the problem.";
-    ArchiveGap "archive.gap" Critical: "WAL of a former primary is in no archive, so earlier backups cannot be restored to a later time. It is reported for a day, or until `restore_command` returns the WAL, a backup of `backup.daily` ends, or the agent restarts."
-        => "Take a new base backup. If the former primary returns, its agent archives the files that it has.";
-    ForeignTimeline "archive.foreign-timeline" Warning: "The archive has a later timeline than the cluster, such as that of a test restore. Standbys avoid it, but restart after each failover, and a restore onto new hosts may need `--timeline`."
-        => "Find the server that wrote that timeline: the files may be the only copy of its commits. If it was a test, move them out of the archive and out of each `pg_wal`, then restart the standbys. Turn `archive_mode` off for test restores.";
+    ArchiveUnset "archive.unset" Warning:
+        "`archive_mode` is on, but neither `archive_command` nor `archive_library` is set. PostgreSQL keeps all WAL until it can be archived, so `pg_wal` will eventually fill the disk."
+        => "Set `archive_command` with `primacy edit-config`. If you do not need a WAL archive, turn `archive_mode` off, which needs a restart.";
+    ArchiveFails "archive.fails" Warning:
+        "The last attempt to archive WAL has failed, a WAL file has waited for more than a minute, or WAL of a former primary is still waiting to be archived. The waiting WAL fills the disk, and is not available for point-in-time recovery (PITR)."
+        => "Read PostgreSQL's log on that member, which contains the output of `archive_command`, and fix the cause. For WAL of a former primary, read the agent's log instead, and keep that agent running until it has archived the files.";
+    RestoreFails "archive.restore-fails" Warning:
+        "`restore_command` hangs on a standby, or fails in a way that would stop PostgreSQL. The agent therefore runs the standby without that command, so the standby can stream WAL but cannot fetch it from the archive."
+        => "Repair the WAL archive, or fix `restore_command`. The agent tests the command every five seconds, and enables it again automatically when it works.";
+    ArchiveUnreadable "archive.unreadable" Warning:
+        "`restore_command` returns the last archived WAL file on the leader, but not on a standby that may be promoted. After a failover, that standby probably could not archive WAL either. This problem is found only when you run `primacy check`."
+        => "Read the error in the log of that standby's agent. Compare the standby's mounts, credentials, and archive configuration with those of the leader.";
+    ArchiveNotShared "archive.not-shared" Warning:
+        "`archive_command` copies WAL to a directory, but a standby that may be promoted does not find the leader's last file there. After a failover, the archive would be split between two hosts, or archiving would fail. This problem is found only when you run `primacy check`. It affects the command's exit status only if the directory does not exist on the standby."
+        => "Mount the same storage on all members, or archive with pgBackRest by running `primacy backup enable`. If another program collects the files from each host, add `archive.not-shared` to the setting `acknowledged_problems`.";
+    ArchiveGap "archive.gap" Critical:
+        "Some WAL of a former primary was never archived, so point-in-time recovery (PITR) from an earlier backup cannot go beyond that gap. The problem is reported for one day. It ends earlier if `restore_command` returns the missing WAL, if a backup of `backup.daily` completes, or if the agent restarts."
+        => "Take a new base backup, for example with `primacy backup run` on the leader's host. If the former primary returns, its agent archives the missing files that it still has.";
+    ForeignTimeline "archive.foreign-timeline" Warning:
+        "The WAL archive contains a later timeline than the cluster's own, for example because a test restore archived its WAL there. The standbys avoid that timeline, but must restart after each failover to do so. A restore onto new hosts may need the option `--timeline`."
+        => "First find the server that wrote that timeline, because the archived files may be the only copy of its commits. If it was a test, move the files out of the archive and out of each member's `pg_wal`, and then restart the standbys. In future test restores, turn `archive_mode` off.";
 
     BackupMissing "backup.missing" Warning:
-        "`backup.daily` is set, but no backup has been taken since the cluster was created, restored, or upgraded to a new major version."
-        => "Run `primacy backup run` on the leader's host, or wait for the timer.";
+        "`backup.daily` is set, but no backup has been taken since the cluster was created, restored, or upgraded to a new major version. You need a new backup to be able to restore the current data."
+        => "Run `primacy backup run` on the leader's host, or wait until `primacy-backup.timer` starts the backup.";
     BackupOld "backup.old" Warning:
-        "The last backup ended more than 36 hours ago."
-        => "On the leader's host, check `systemctl status primacy-backup.timer primacy-backup`.";
+        "The last backup completed more than 36 hours ago, although `backup.daily` asks for one every day. A restore would take longer, because it must replay more WAL."
+        => "On the leader's host, run `systemctl status primacy-backup.timer primacy-backup` to see why the scheduled backup has not run. To take a backup now, run `primacy backup run` there.";
     BackupGap "backup.gap" Critical:
-        "The repository has lacked WAL after the last backup for 30 s, although it has later WAL or a later timeline. Commits after the gap cannot be restored."
-        => "Run `primacy backup run` on the leader's host, or wait for the timer.";
+        "The backup repository is missing WAL from after the last backup, although it has later WAL or a later timeline. The gap has lasted for at least 30 s. Commits after the gap cannot be restored until you take a new backup."
+        => "Run `primacy backup run` on the leader's host, or wait until `primacy-backup.timer` starts the backup.";
     BackupDamaged "backup.damaged" Critical:
-        "pgBackRest has found pages with a wrong checksum in the last backup, so the server that it copied is damaged too. No backup expires meanwhile."
-        => "`pgbackrest info --set` names the files. Switch over to a member that can read them, and run `primacy backup run --full`. If that backup is sound, reinitialize the former leader.";
+        "pgBackRest has found pages with a wrong checksum in the last backup, so the data on the server that it copied is corrupt too. Primacy deletes no old backups until a new backup is free of errors."
+        => "Run `pgbackrest --stanza=STANZA --set=LABEL info` to list the corrupt files. Switch over to a member that can read those files, and run `primacy backup run --full` on its host. If that backup has no errors, reinitialize the former leader with `primacy reinit`.";
     BackupBroken "backup.broken" Critical:
-        "The last backup cannot be restored: its manifest or that of its full backup is gone, or a restore or a test has met damaged files."
-        => "Run `primacy backup run --full` on the leader's host, or wait for the timer.";
+        "The last backup cannot be restored. Either its manifest is missing, or the manifest of the full backup on which it depends is missing, or a restore or a restore test has found corrupt files."
+        => "Run `primacy backup run --full` on the leader's host, or wait until `primacy-backup.timer` starts a full backup.";
     BackupNoArchive "backup.no-archive" Critical:
-        "`backup.daily` is set, but the primary does not archive its WAL with pgBackRest. New commits cannot be restored, and no backup is taken."
-        => "Run `primacy backup enable --daily HH:MM` on the leader's host. To do without these backups, remove `backup.daily`.";
+        "`backup.daily` is set, but the primary does not archive its WAL with pgBackRest. No backups are taken, and new commits cannot be restored."
+        => "Run `primacy backup enable --daily HH:MM` on the leader's host. If you do not want Primacy to take backups, remove `backup.daily` with `primacy edit-config`.";
     BackupFailed "backup.failed" Warning:
-        "The last `primacy backup run` has failed."
-        => "Correct the cause, and run `primacy backup run` on the leader's host.";
+        "The last `primacy backup run` has failed, so a restore would have to start from an older backup, if there is one."
+        => "Run `primacy check`, which shows the error. Fix its cause, and run `primacy backup run` on the leader's host.";
     BackupTestFailed "backup.test-failed" Warning:
-        "The last `primacy backup verify` has failed."
-        => "Correct the cause, and run `primacy backup verify` on a standby's host.";
+        "The last restore test with `primacy backup verify` has failed, so a real restore may fail too."
+        => "Run `primacy check`, which shows the error. Fix its cause, and run `primacy backup verify` on a standby's host.";
     BackupUntested "backup.untested" Warning:
-        "`backup.verify` is set, and no restore test has passed for nine days."
-        => "Run `primacy backup verify` on a standby's host, and check `systemctl status primacy-backup.timer` on all members.";
+        "`backup.verify` asks for a weekly restore test, but no test has passed for nine days. Nothing proves that the recent backups can be restored."
+        => "Run `primacy backup verify` on a standby's host. To see why the scheduled test has not run, check `systemctl status primacy-backup.timer` on all members.";
     BackupUnusedCopy "backup.unused-copy" Warning:
-        "A restore has failed more than an hour ago, and its copy still takes room beside the data directory."
-        => "Repeat the restore, or delete the directory.";
+        "A restore failed more than an hour ago, and the data that it restored still uses disk space beside the data directory."
+        => "Repeat the restore, which can continue with that data. If you no longer need the restore, delete the directory that `primacy check` names.";
     BackupUnreachable "backup.unreachable" Warning:
-        "A member does not find the cluster's stanza in pgBackRest's repository, or cannot write to its directory or to `lock-path`. As the leader, it could neither archive nor take backups."
-        => "Compare its `pgbackrest.conf` and its mounts with those of the other members.";
-    UpgradeKept "upgrade.kept" Warning: "A member stays stopped with the data from before a major upgrade. It cannot lead, and its slot retains WAL."
-        => "When the applications work with the new version, run `primacy upgrade --finish`, which ends the way back. `primacy upgrade --revert` returns to its data, and loses every write since the upgrade.";
-    UpgradeArchive "upgrade.archive" Warning: "After a major upgrade, `after_upgrade` fails, or the archive does not work with the new version. Standbys do not read the archive, and the old files stay."
-        => "Correct what the text names. The new version needs an archive location of its own, and a new base backup.";
-    UpgradeLeftBehind "upgrade.left-behind" Warning: "A member has another major version than the cluster, because it missed an upgrade or the upgrade was reverted. Its server stays stopped."
-        => "After a revert, first copy its data directory if you need the writes since the upgrade. Then run `primacy reinit` for it.";
-    UpgradeBlocked "upgrade.blocked" Critical: "A member cannot read the record or the marker of a major upgrade, or repeats a step of the upgrade that fails."
-        => "Correct what the text names. If a later release of Primacy began the upgrade, install that release.";
+        "A member cannot use the pgBackRest repository. It does not find the cluster's stanza, or it cannot write to the stanza's directory or to pgBackRest's `lock-path`. As the leader, this member can neither archive WAL nor take backups."
+        => "Run `primacy check`, which shows the error. Compare that member's `pgbackrest.conf` and its mounts with those of the other members.";
+    UpgradeKept "upgrade.kept" Warning:
+        "A member stays stopped with the data from before a major upgrade, as `primacy upgrade --keep` requested, so that you can roll back. It is not eligible for promotion, and its replication slot retains WAL."
+        => "When the applications work with the new version, run `primacy upgrade --finish`, after which you can no longer roll back. To roll back to this member's data instead, run `primacy upgrade --revert`, which loses every write since the upgrade.";
+    UpgradeArchive "upgrade.archive" Warning:
+        "After a major upgrade, the `after_upgrade` script fails, or WAL archiving does not work with the new version. Until that is fixed, the standbys do not read the archive, and the files of the old version stay on disk."
+        => "Run `primacy check`, which shows the error, and fix its cause. The new version needs a WAL archive location of its own, and a new base backup.";
+    UpgradeLeftBehind "upgrade.left-behind" Warning:
+        "A member's data has another major version of PostgreSQL than the cluster, because the member missed an upgrade, or the upgrade was reverted. The agent keeps PostgreSQL stopped on that member."
+        => "If the upgrade was reverted and you need the writes that were made on the new version, first copy the member's data directory. Then run `primacy reinit MEMBER`, which replaces its data.";
+    UpgradeBlocked "upgrade.blocked" Critical:
+        "A member cannot continue a major upgrade. Either a step of the upgrade keeps failing, or the agent cannot determine the state of the upgrade from the DCS and the marker file on its disk."
+        => "Run `primacy check`, which shows the error, and fix its cause. If a later release of Primacy started the upgrade, install that release on this member.";
 
-    Overridden "config.overridden" Warning: "`ALTER SYSTEM` takes precedence over a configured parameter."
-        => "Run `ALTER SYSTEM RESET` on that member, then `primacy reload`.";
-    ConfigUnusable "config.unusable" Warning: "The agent's own file, or a certificate that it names, cannot be used. The agent keeps its old settings, and would not start again."
-        => "Correct what the text names, then run `systemctl reload primacy`.";
-    NoEffect "config.no-effect" Warning: "The cluster's configuration has an unknown key, a key in the wrong place, or a value that the agents cannot read. Or the configuration or `ALTER SYSTEM` sets a parameter that the agent manages."
-        => "Correct or remove the setting that the text names, with `primacy edit-config`. Keys of your own may begin with `x-`.";
-    LeaderTtl "config.leader-ttl" Warning: "`leader_ttl` does not shorten a failover, because a member does not support it or the store grants no such lease."
-        => "The text names the member, or the setting of the store.";
-    Leftover "config.leftover" Warning: "A command has changed a setting for the time of its work, and ended before it restored the setting. A check finds it."
-        => "Run the command in the text.";
-    NoReplicationRule "config.no-replication-rule" Warning: "No line of `postgresql.pg_hba` permits replication, so a replica that restarts cannot connect."
-        => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256`.";
+    Overridden "config.overridden" Warning:
+        "A parameter that you have configured in Primacy has no effect on a member, because `ALTER SYSTEM` has set another value there, which takes precedence."
+        => "Run `primacy check`, which names the parameter. Run `ALTER SYSTEM RESET` for that parameter on that member, and then run `primacy reload`.";
+    ConfigUnusable "config.unusable" Warning:
+        "The agent cannot use its local configuration file, or a certificate that the file names. The agent keeps running with its previous settings, but it would fail to start again, for example after a reboot."
+        => "Run `primacy check`, which shows the error. Fix the configuration file or the certificate, and then run `systemctl reload primacy` on that host.";
+    NoEffect "config.no-effect" Warning:
+        "A setting has no effect. For example, the dynamic configuration has an unknown key, a key in the wrong place, or an invalid value. The problem is also reported if the configuration or `ALTER SYSTEM` sets a parameter that the agent manages itself."
+        => "Run `primacy check`, which names the setting. Fix or remove it with `primacy edit-config`, or with the other command that the message gives. To keep keys of your own in the dynamic configuration, begin their names with `x-`.";
+    LeaderTtl "config.leader-ttl" Warning:
+        "`leader_ttl` is set, but does not make failovers faster. Either a member does not support the shorter lease, or the DCS does not grant a lease that short."
+        => "Run `primacy check`, which names the member or the setting of the DCS. If the member runs Patroni or an earlier release of Primacy, update it, and otherwise check its watchdog settings. If the DCS is the cause, raise `leader_ttl`, or lower the minimum lease of the DCS.";
+    Leftover "config.leftover" Warning:
+        "A `primacy` command changed the dynamic configuration temporarily, and was interrupted before it could undo the change. `primacy check` finds this problem."
+        => "Run the `primacy edit-config` command that `primacy check` prints, which restores the previous setting.";
+    NoReplicationRule "config.no-replication-rule" Warning:
+        "No line in `postgresql.pg_hba` allows replication connections. Standbys that are connected keep streaming, but they cannot connect again after a restart or a failover."
+        => "Add a line such as `host replication replicator 10.0.0.0/24 scram-sha-256` to `postgresql.pg_hba`. A line for the database `all` does not cover replication.";
 
-    NotifyFails "notify.fails" Warning: "The last run of `notify.command` on this member has failed, so you may miss notifications. It is reported until a run succeeds."
-        => "To see the command's error, run it as `postgres` on that host. After the fix, run `primacy test-notification`.";
-    NotifyUnset "notify.unset" Warning: "Other members have `notify.command`, and this member does not. If the other members fail, no notification is sent."
-        => "Add the section `notify` to that member's local configuration file, and run `primacy reload`.";
+    NotifyFails "notify.fails" Warning:
+        "The last run of `notify.command` on this member has failed, so you may miss notifications. The problem is reported until a run succeeds."
+        => "To see the error, run the command from `notify.command` as `postgres` on that member's host. After you have fixed the cause, run `primacy test-notification`.";
+    NotifyUnset "notify.unset" Warning:
+        "Other members have the setting `notify.command`, but this member does not. If the other members fail, you get no notification."
+        => "Copy the section `notify` from another member into this member's local configuration file, and run `primacy reload`.";
 
-    RouterCannotUse "router.cannot-use" Warning: "A router cannot use a member whose PostgreSQL runs. New clients of that router cannot log in there, also after a failover. On the leader, this is critical."
-        => "The text contains the router's reason. Check `postgresql.authentication.router` and `pg_hba` of that member.";
-    RouterLoginRefused "router.login-refused" Warning: "`pg_hba.conf` admits a client, and PostgreSQL has refused its login through a router because of the router's address. It is reported for five minutes, or until the rules change."
-        => "Add the line in the text to `postgresql.pg_hba`, before any line that rejects the router.";
-    RouterNoWrites "router.no-writes" Critical: "A member is the primary, but the clients of a router cannot write: the router cannot open a connection to it, or their transactions fail."
-        => "The text contains the router's error. Check the firewall between the two hosts, `pg_hba`, and `max_connections`.";
+    RouterCannotUse "router.cannot-use" Warning:
+        "A router cannot use a member, although PostgreSQL is running there. New clients of that router cannot log in to this member, even after a failover to it. If the member is the leader, the problem is critical."
+        => "Run `primacy check`, which shows the router's error. Check the router's role in `postgresql.authentication.router`, and the `pg_hba` rules of that member.";
+    RouterLoginRefused "router.login-refused" Warning:
+        "PostgreSQL has refused a client that connected through a router, because `pg_hba.conf` allows the client's address but not the router's address. The problem is reported for five minutes, or until the rules change."
+        => "Run `primacy check`, which prints the missing line. Add that line to `postgresql.pg_hba`, before any line that rejects the router.";
+    RouterNoWrites "router.no-writes" Critical:
+        "The cluster has a primary, but the clients of a router cannot write. Either the router cannot connect to the primary, or the clients' writing transactions keep failing."
+        => "Run `primacy check`, which shows the router's error. If the router cannot connect, check the firewall between the router and the primary, the `pg_hba` rules, and `max_connections`.";
     RouterLost "router.lost" Critical:
-        "A router uses PostgreSQL but does not reach the member's agent, so its clients cannot follow a failover. Or a router has vanished without a clean stop, which is reported for five minutes."
-        => "Start the router, or read its log. Check its section `ctl`, `restapi.allowlist`, and the firewall, then reload it.";
+        "A router is connected to a member's PostgreSQL server, but cannot reach that member's agent, so the router's clients cannot follow a failover. The problem is also reported for five minutes after a router has disappeared without a clean shutdown."
+        => "If the router is down, run `systemctl start primacy-router` on its host. Otherwise read its log, and check the section `ctl` in its configuration file, `restapi.allowlist` on the members, and the firewall. After a fix, run `systemctl reload primacy-router`.";
     OpenApi "api.open" Warning:
-        "Other hosts can use the REST API without a password, a certificate, or an allowlist. The log, `check`, and the console report it. It changes no exit status."
-        => "Set `restapi.authentication` on all members and routers.";
+        "Other hosts can use the REST API without a password, a client certificate, or an allowlist. Anyone who reaches the API can change the configuration, and thereby run commands as PostgreSQL's operating system user. The agent's log, `primacy check`, and the console report this problem, but it affects no exit status."
+        => "Set `restapi.authentication` in the local configuration files of all members and routers.";
     WideRoles "access.wide-roles" Warning:
-        "`pg_hba` has the lines that `primacy init` wrote up to release 0.4.0. They admit the cluster's own roles more widely than needed. `check` and the console report it. It changes no exit status."
-        => "Run `primacy edit-config --restrict-roles` on each site. A client that uses one of these roles with a password then needs its line above the rejections.";
-    ProxyRouting "haproxy.routing" Critical: "HAProxy would not send clients to a new primary. Only `check --haproxy` reports it."
-        => "Correct the section that the text names. It needs a `bind`, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` with `check port` for each member that may lead.";
-    ProxySessions "haproxy.sessions" Warning: "HAProxy would keep sessions with a lost primary open. Only `check --haproxy` reports it."
-        => "Add `on-marked-down shutdown-sessions`.";
-    ProxySlow "haproxy.slow" Warning: "HAProxy's health checks add more than 3 s to a failover. Only `check --haproxy` reports it. It changes no exit status."
-        => "Replace the section for the primary with those of `primacy haproxy-config`.";
+        "`postgresql.pg_hba` still has the lines that `primacy init` wrote in an earlier release. They allow the replication role and the routers' role to connect to every database, and later lines may allow the superuser to log in without a certificate. `primacy check` and the console report this problem, but it affects no exit status."
+        => "Run `primacy edit-config --restrict-roles`, and repeat that in the standby cluster if you have one. If a client logs in as one of these roles with a password, its `pg_hba` line must then come before the new `reject` lines.";
+    ProxyRouting "haproxy.routing" Critical:
+        "After a failover, HAProxy would not send clients to the new primary. Only `primacy check --haproxy FILE` finds this problem."
+        => "Fix the section of HAProxy's configuration that the command names. The section needs a `bind` line, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` line with `check port` for each member that may become the leader.";
+    ProxySessions "haproxy.sessions" Warning:
+        "After a failover, HAProxy would keep sessions with the failed primary open, so their clients could hang. The problem is also reported if HAProxy would miss a failover while clients use all connections that its global `maxconn` allows. Only `primacy check --haproxy FILE` finds this problem."
+        => "Add `on-marked-down shutdown-sessions` to the `server` lines of the section that the command names. If the message is about `maxconn`, raise the global `maxconn` above the sum of the sections' `maxconn` values.";
+    ProxySlow "haproxy.slow" Warning:
+        "HAProxy's health checks would add more than 3 s of downtime to a failover. Only `primacy check --haproxy FILE` finds this problem, and it does not affect the command's exit status."
+        => "Run `primacy haproxy-config`, and replace HAProxy's section for the primary with the sections that the command prints.";
 }

@@ -106,7 +106,7 @@ impl Problem {
         let kind = ProblemKind::StoreRefusesWrites;
         let text = format!(
             "the store refuses writes, so no failover is possible: {reason}. {}",
-            kind.remedy()
+            kind.short_remedy()
         );
         Problem::new(kind, Problem::STORE, text)
     }
