@@ -78,7 +78,7 @@ pub(crate) fn agent(name: &'static str) -> Command {
 
 pub(crate) fn witness(name: &'static str) -> Command {
     Command::new(name)
-        .about("Run a witness: a voting member of the embedded store without PostgreSQL")
+        .about("Run a witness: a voting member of the embedded Raft store that runs no PostgreSQL")
         .disable_version_flag(true)
         .arg(
             Arg::new("configfile")
@@ -95,7 +95,7 @@ pub(crate) fn witness(name: &'static str) -> Command {
 
 pub(crate) fn router() -> Command {
     Command::new("router")
-        .about("Run a router: the sessions of applications survive a change of primary")
+        .about("Run a router, which connects applications to the primary and keeps their sessions open when the primary changes")
         .arg(
             Arg::new("validate-config")
                 .long("validate-config")
@@ -125,18 +125,18 @@ pub(crate) fn explain() -> Command {
 
 pub(crate) fn completions() -> Command {
     Command::new("completions")
-        .about("Print a script that completes command lines")
+        .about("Print a shell completion script")
         .arg(
             Arg::new("SHELL")
                 .required(true)
                 .value_parser(value_parser!(Shell))
-                .help("The shell that reads it"),
+                .help("Shell for which to print the script"),
         )
         .arg(
             Arg::new("PROGRAM")
                 .default_value(PRIMACY)
                 .value_parser(PossibleValuesParser::new(names()))
-                .help("The name under which the executable is called"),
+                .help("Command name that the script completes"),
         )
 }
 
@@ -148,7 +148,7 @@ pub(crate) fn man() -> Command {
                 .required(true)
                 .value_hint(ValueHint::DirPath)
                 .value_parser(value_parser!(PathBuf))
-                .help("The output directory"),
+                .help("Directory into which to write the manual pages"),
         )
 }
 

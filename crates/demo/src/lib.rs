@@ -56,7 +56,7 @@ impl fmt::Display for Fault {
 /// Run a three-member demo cluster and trigger failovers
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
-    /// Inflict this fault without a terminal, bring the member back, report, and exit
+    /// Cause this fault without the interactive view, let the member rejoin, print a report, and exit
     #[arg(long, value_name = "FAULT")]
     pub scenario: Option<Fault>,
     /// Print the report as one JSON object
@@ -68,10 +68,10 @@ pub struct DemoArgs {
     /// Report all events of a fault, not only the main ones
     #[arg(long)]
     pub verbose: bool,
-    /// Keep the directory with logs and data
+    /// Keep the demo's directory with its logs and data after the demo ends
     #[arg(long)]
     pub keep: bool,
-    /// Directory of PostgreSQL's server programs
+    /// Directory of the PostgreSQL server binaries
     #[arg(long, value_name = "DIR")]
     pub bin_dir: Option<PathBuf>,
     /// Wait until standard input closes, then stop the demo in this directory and remove the directory

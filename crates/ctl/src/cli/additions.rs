@@ -12,6 +12,10 @@ pub(super) const DOCUMENT_FORMATS: [&str; 2] = ["pretty", "json"];
 pub(crate) const MEMBER_COMMANDS: [&str; 3] = ["reinit", "reload", "restart"];
 pub(super) const MEMBER_USAGE: &str = "[OPTIONS] [CLUSTER_NAME] [MEMBER_NAMES]...";
 
+/// patronictl's help for this option mentions only the confirmation.
+const REINIT_FORCE_HELP: &str =
+    "Do not ask for confirmation, and cancel a clone or rewind that is in progress on the member";
+
 /// Replaces the descriptions of Patroni that only repeat the command's name.
 fn about(command: &str) -> Option<&'static str> {
     Some(match command {
@@ -19,12 +23,14 @@ fn about(command: &str) -> Option<&'static str> {
         "failover" => "Promote a replica, even if that loses commits",
         "flush" => "Cancel a scheduled restart or switchover",
         "pause" => "Enter maintenance mode, which disables automatic failover",
-        "reinit" => "Delete the data of a replica, and copy it again",
-        "reload" => "Make members read their configuration files again",
-        "remove" => "Delete a cluster from the store",
+        "reinit" => "Reinitialize a replica: delete its data, and clone the database again",
+        "reload" => "Make members reload their local configuration files",
+        "remove" => "Delete a cluster's keys from the DCS",
         "restart" => "Restart PostgreSQL on members",
-        "resume" => "Leave maintenance mode",
-        "switchover" => "Move the primary to a replica, without losing a commit",
+        "resume" => "Leave maintenance mode, which enables automatic failover again",
+        "switchover" => {
+            "Make a replica the new primary in a planned change, without losing a commit"
+        }
         _ => return None,
     })
 }
@@ -33,7 +39,7 @@ fn about(command: &str) -> Option<&'static str> {
 pub fn strict_option() -> Arg {
     flag(
         "strict-exit-codes",
-        "Exit with 0 only if the requested state holds, as with ctl.strict_exit_codes",
+        "Exit with 0 only if the cluster has reached the requested state, as with the setting ctl.strict_exit_codes",
     )
 }
 
@@ -53,7 +59,7 @@ fn options(command: &str) -> Vec<Arg> {
             option(
                 "append",
                 None,
-                "Add a line to a list that lacks it, such as postgresql.pg_hba; may be repeated",
+                "Append a line to a list such as postgresql.pg_hba, unless the list already has that line; may be repeated",
             )
             .value_name("KEY=LINE")
             .action(ArgAction::Append),
@@ -63,7 +69,7 @@ fn options(command: &str) -> Vec<Arg> {
             ),
         ],
         "failover" => vec![
-            option("site", None, "Accept only a candidate in this site"),
+            option("site", None, "Accept only a candidate in this availability zone"),
             flag(
                 "dry-run",
                 "Show what the failover would lose, and change nothing",
@@ -88,6 +94,7 @@ pub(super) fn extended(mut command: Command) -> Command {
                     .required(false)
                     .required_unless_present_any(["rolling", "role"]),
                 "CLUSTER_NAME" => it.required(false),
+                "force" if name == "reinit" => it.help(REINIT_FORCE_HELP),
                 _ => it,
             });
     }

@@ -33,23 +33,23 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         "backup",
         "[OPTIONS] enable | list | run [-- COMMAND] | verify",
-        "Turn on daily backups with pgBackRest, list them, take one, or test a restore",
+        "Enable daily backups with pgBackRest, list the backups, take a backup, or test a restore",
     ),
     Summary(
         CHECK,
         ONE,
-        "Check whether a failover would work now, and what would go wrong",
+        "Check whether a failover would work now, and list the cluster's problems",
     ),
     Summary(
         CONSOLE,
         "[OPTIONS]",
-        "Show all clusters of a store in a browser",
+        "Run the web console, which shows all clusters in a DCS",
     ),
     Summary("demote-cluster", ONE, "Demote cluster to a standby cluster"),
     Summary(
         DRILL,
         ONE,
-        "Rehearse a failover on the real cluster, measure the outage, and return to the original leader",
+        "Rehearse a failover on the real cluster, measure the downtime, and switch back to the original leader",
     ),
     Summary(
         "dsn",
@@ -66,28 +66,28 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         "forget",
         "[OPTIONS] MEMBER_NAME",
-        "Remove a stopped or lost member or witness: drop its slot and, in a cluster of `init`, move its vote",
+        "Remove a stopped or failed member or witness: drop its replication slot and, in a cluster created with `primacy init`, replace it as a voting member",
     ),
     Summary(
         HAPROXY_CONFIG,
         ONE,
-        "Print the sections with which HAProxy follows a failover at once",
+        "Print HAProxy configuration sections that send clients to the new primary immediately after a failover",
     ),
     Summary("history", ONE, "Show the history of failovers/switchovers"),
     Summary(
         "init",
         "[OPTIONS] --address HOST (--clients NETWORK | --adopt) CLUSTER_NAME",
-        "Create a cluster with TLS and without passwords, with this host as its first member",
+        "Create a cluster with this host as its first member. The members authenticate with TLS certificates instead of passwords",
     ),
     Summary(
         "invite",
         "[OPTIONS] (--address HOST | --switchover)",
-        "Write the invitation with which another host joins a cluster of `init`",
+        "Create an invitation that lets another host join a cluster created with `primacy init`",
     ),
     Summary(
         "join",
         "[OPTIONS] [FILE]",
-        "Make this host a member, router, or witness, with an invitation on the standard input",
+        "Add this host to a cluster as a member, router, or witness, using an invitation from FILE or standard input",
     ),
     Summary("list", MANY, "List the cluster members"),
     Summary("pause", ONE, "Disable auto failover"),
@@ -101,7 +101,7 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         "rekey",
         "[OPTIONS]",
-        "Replace the authorities and certificates of a cluster of `init`",
+        "Rotate the CAs of a cluster created with `primacy init`, which revokes its old certificates",
     ),
     Summary("reload", MEMBERS, "Reload cluster member configuration"),
     Summary(
@@ -113,19 +113,19 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         "restore",
         "[OPTIONS] --to TIME (--beside [-- COMMAND] | --replace)",
-        "Restore the data of an earlier time from the backups, beside the cluster or in its place",
+        "Run a point-in-time recovery (PITR) from the backups, into a temporary server or in place of the cluster's data",
     ),
     Summary("resume", ONE, "Resume auto failover"),
     Summary(
         SESSIONS,
         ONE,
-        "List the sessions of the routers: their clients, their backends, and why they cannot move",
+        "List the routers' sessions with their clients and backends, and show what prevents a session from moving to a new primary",
     ),
     Summary("show-config", ONE, "Show cluster configuration"),
     Summary(
         STORE,
         "[OPTIONS] status | migrate | members [add ADDRESS | remove ADDRESS] | backup FILE | restore FILE | recover",
-        "Show which members of the store respond; move the cluster to another store; change, back up, and recover the embedded store",
+        "Show the status of the DCS, move the cluster to another DCS, or administer the embedded Raft store",
     ),
     Summary("switchover", ONE, "Switchover to a replica"),
     Summary(
@@ -136,12 +136,12 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         TEST_NOTIFICATION,
         ONE,
-        "Make each member send a test message with its notify.command",
+        "Make each member send a test notification with its notify.command",
     ),
     Summary(
         TOP,
         ONE,
-        "Show the members, problems, and journal of a cluster live in the terminal",
+        "Show the members, problems, and decision journal of a cluster live in the terminal",
     ),
     Summary(
         "topology",
@@ -161,7 +161,7 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         WHY,
         "[OPTIONS] [MEMBER_NAMES]...",
-        "Explain what the members did, or did not do, and why",
+        "Show the agents' decision journals, which explain why a failover did or did not happen",
     ),
 ];
 
@@ -265,25 +265,25 @@ pub fn subcommands(program: Program, wanted: impl Fn(&str) -> bool) -> Vec<Comma
                 Program::Primacy if *name == CONSOLE => command
                     .args(configuration_options())
                     .mut_arg("config-file", |option| {
-                        let help = "Configuration file; may be repeated";
+                        let help = "Configuration file that names the DCS to show; may be repeated";
                         option.action(ArgAction::Append).help(help)
                     }),
                 Program::Primacy if *name == "edit-config" => command
-                    .arg(flag("restrict-roles", "Tighten the pg_hba lines that `init` of release 0.3.0 or 0.4.0 wrote for the cluster's own roles"))
+                    .arg(flag("restrict-roles", "Tighten the pg_hba lines that an earlier release of `primacy init` wrote for the superuser, replication, and router roles"))
                     .args(configuration_options()),
                 Program::Primacy if *name == "restart" => command
                     .args(rolling_options())
-                    .arg(max_downtime().help("With --rolling: refuse if the forecast says that writes would stop for longer"))
+                    .arg(max_downtime().help("With --rolling: refuse if writes are predicted to stop for longer than this"))
                     .args(configuration_options()),
                 Program::Primacy if *name == "resume" => command
-                    .arg(option("abandon", None, "Give up this long operation, such as restore, after the loss of its host").value_name("OPERATION"))
+                    .arg(option("abandon", None, "Abandon this unfinished operation, such as restore, because the host that ran it has failed").value_name("OPERATION"))
                     .args(configuration_options()),
                 Program::Primacy if *name == "switchover" => command
                     .arg(flag(
                         "make-synchronous",
-                        "If the candidate is an asynchronous standby, make all standbys synchronous until it leads",
+                        "If the candidate is an asynchronous standby, make all standbys synchronous until the candidate is the leader",
                     ))
-                    .arg(flag("keep-sessions", "Check before the switchover whether a router would close a session or end a long transaction, and give up if so"))
+                    .arg(flag("keep-sessions", "Cancel the switchover if a check beforehand shows that a router would have to close a session or end a long transaction"))
                     .arg(max_downtime())
                     .args(configuration_options()),
                 Program::Primacy => command.args(configuration_options()),
@@ -307,7 +307,7 @@ pub fn configuration_options() -> [Arg; 3] {
 }
 
 fn max_downtime() -> Arg {
-    let help = "Refuse, and change nothing, if the forecast says that writes would stop for longer";
+    let help = "Refuse, and change nothing, if writes are predicted to stop for longer than this";
     option("max-downtime", None, help).value_name("SECONDS")
 }
 
@@ -320,16 +320,16 @@ fn rolling_options() -> Vec<Arg> {
         ),
         flag(
             "no-switchover",
-            "With --rolling: restart the leader in place",
+            "With --rolling: restart the leader's PostgreSQL instead of switching over",
         ),
         flag(
             "return",
-            "With --rolling: switch back to the original leader",
+            "With --rolling: switch back to the original leader at the end",
         ),
         option(
             "since",
             None,
-            "With --rolling: skip the members that have started since this time",
+            "With --rolling: skip the members whose PostgreSQL has started since this time",
         )
         .value_name("TIME"),
         flag(
@@ -448,23 +448,23 @@ fn arguments(command: &str) -> Vec<Arg> {
         ],
         "promote-cluster" => vec![cluster(), force()],
         CONSOLE => vec![
-            option("listen", None, "The address of the console, instead of console.listen (default: 127.0.0.1:8010)").value_name("HOST:PORT"),
-            flag("allow-changes", "Offer switchover, restart, reinit, pause, resume, and edits of the settings"),
+            option("listen", None, "Address on which the console listens; overrides console.listen (default: 127.0.0.1:8010)").value_name("HOST:PORT"),
+            flag("allow-changes", "Let users switch over, restart and reinitialize members, enter and leave maintenance mode, and edit the dynamic configuration"),
         ],
         DRILL => vec![
             cluster(),
-            option("candidate", None, "The member to switch over to (default: the one that check names)"),
-            flag("kill", "Kill PostgreSQL on the primary instead of a switchover"),
+            option("candidate", None, "Member to switch over to (default: the member that `primacy check` names)"),
+            flag("kill", "Kill PostgreSQL on the primary to cause a failover, instead of switching over"),
             flag("allow-data-loss", "Allow --kill with asynchronous replication, where it can lose commits"),
-            flag("no-return", "Keep the new leader"),
-            option("via", None, "Write through this proxy or virtual address instead of directly to the members").value_name("HOST:PORT"),
-            option("username", Some('U'), "The client's user (default: PGUSER, or the superuser of the configuration)"),
-            option("dbname", None, "The database for the table primacy_drill (default: PGDATABASE, or postgres)"),
+            flag("no-return", "Keep the new leader instead of switching back to the original leader"),
+            option("via", None, "Send the test writes through this proxy or virtual IP address instead of directly to the members").value_name("HOST:PORT"),
+            option("username", Some('U'), "Database user for the test writes (default: PGUSER, or the superuser in the configuration file)"),
+            option("dbname", None, "Database in which the drill writes to its table primacy_drill (default: PGDATABASE, or postgres)"),
             max_downtime(),
-            option("max-outage", None, "Report a failure if writes stop for longer").value_name("SECONDS"),
+            option("max-outage", None, "Report the drill as failed if writes stop for longer than this").value_name("SECONDS"),
             option("timeout", None, "Maximum time for each wait, such as for the former leader to stream (default: 300)").value_name("SECONDS"),
             option("window", None, "Change the leader only in this period of local time, such as 'Sat,Sun 02:00-04:00'"),
-            flag("wait", "Wait until the window opens"),
+            flag("wait", "Wait until the period in --window begins"),
             option("report", None, "Also save the report in this directory, as Markdown and JSON").value_name("DIRECTORY").value_hint(ValueHint::DirPath),
             flag("json", "Print the report as JSON instead of Markdown"),
             force(),
@@ -472,7 +472,7 @@ fn arguments(command: &str) -> Vec<Arg> {
         ],
         TOP => vec![
             cluster(),
-            option("interval", None, "Time between two updates (default: 1, minimum: 0.1)").value_name("SECONDS"),
+            option("interval", None, "Time between two updates of the screen (default: 1, minimum: 0.1)").value_name("SECONDS"),
             flag("read-only", "Disable the keys that change the cluster"),
             group(),
         ],
@@ -494,15 +494,15 @@ fn arguments(command: &str) -> Vec<Arg> {
             cluster(),
             option("leader", None, "The name of the current leader").visible_alias("primary"),
             option("candidate", None, "The name of the candidate"),
-            option("site", None, "The site of the next leader, instead of a candidate"),
+            option("site", None, "Availability zone from which to choose the new leader, instead of --candidate"),
             option("scheduled", None, "Timestamp of a scheduled switchover in unambiguous format (e.g. ISO 8601)"),
-            flag("dry-run", "Test whether the switchover would work, as `check` does, and change nothing"),
+            flag("dry-run", "Test whether the switchover would work, as `primacy check` does, and change nothing"),
             force(),
             group(),
         ],
         SWITCHOVER_SITE => vec![
             cluster(),
-            file("to", None, "The configuration file of an agent of the standby cluster, or its `invite --switchover`. Use - for stdin."),
+            file("to", None, "Local configuration file of a member of the standby cluster, or the output of `primacy invite --switchover` in that cluster. Use - for stdin"),
             option("timeout", None, "Maximum time for the standby cluster to receive all WAL, after which this cluster accepts writes again (default: 30)").value_name("SECONDS"),
             flag("dry-run", "Run the checks, print the plan, and change nothing"),
             force(),
@@ -514,7 +514,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
             group(),
         ],
-        SESSIONS => vec![cluster(), flag("closed", "List the last sessions that the routers have closed instead"), format(), group()],
+        SESSIONS => vec![cluster(), flag("closed", "List the sessions that the routers have closed most recently, instead of the open sessions"), format(), group()],
         "forget" => vec![Arg::new("MEMBER_NAME").required(true).value_hint(ValueHint::Other), flag("force", "Do not ask for confirmation at any point"), group()],
         TEST_NOTIFICATION => vec![cluster(), group()],
         "history" => vec![cluster(), format(), group()],
@@ -523,7 +523,7 @@ fn arguments(command: &str) -> Vec<Arg> {
                 clusters(),
                 flag("extended", "Show some extra information").short('e'),
                 flag("timestamp", "Print timestamp").short('t'),
-                option("site", None, "List only the members of this site"),
+                option("site", None, "List only the members in this availability zone"),
                 format(),
                 group(),
             ],
@@ -576,46 +576,46 @@ fn arguments(command: &str) -> Vec<Arg> {
                 &["status", "migrate", "members", "backup", "restore", "recover"],
             ),
             Arg::new("ARGUMENTS").num_args(0..).action(ArgAction::Append),
-            file("to", None, "migrate: an agent's configuration file with the section of the new store"),
+            file("to", None, "With migrate: a local configuration file that has the section for the new DCS"),
             flag("dry-run", "Print what the action would do, and change nothing"),
             format(),
             force(),
         ],
         UPGRADE => vec![
             cluster(),
-            option("to", None, "The new major version. Without it, follow the upgrade in progress, or show the last one").value_name("VERSION"),
+            option("to", None, "New major version of PostgreSQL. Without this option, the command follows the upgrade in progress, or shows the last upgrade").value_name("VERSION"),
             flag("check", "Test whether the upgrade would work, and change nothing").visible_alias("dry-run"),
-            option("set", Some('s'), "Change a setting together with the version, as edit-config does; may be repeated")
+            option("set", Some('s'), "Change a setting of the dynamic configuration as part of the upgrade, as edit-config does; may be repeated")
                 .action(ArgAction::Append),
-            option("pg", Some('p'), "Change a PostgreSQL parameter together with the version; may be repeated")
+            option("pg", Some('p'), "Change a PostgreSQL parameter as part of the upgrade; may be repeated")
                 .action(ArgAction::Append),
-            option("max-outage", None, "Return to the old version if writes have stopped for this long (default: three times the estimate, at least 60)").value_name("SECONDS"),
-            option("keep", None, "Leave this standby stopped on the old version, for --revert").value_name("MEMBER"),
-            option("recreate-slot", None, "Create this logical slot again, without the changes that its consumer has not confirmed; may be repeated")
+            option("max-outage", None, "Roll back to the old version if writes have stopped for this long (default: three times the estimated downtime, at least 60)").value_name("SECONDS"),
+            option("keep", None, "Leave this standby stopped on the old version, so that you can roll back with --revert").value_name("MEMBER"),
+            option("recreate-slot", None, "Recreate this logical replication slot in the new version, which loses the changes that its consumer has not confirmed; may be repeated")
                 .value_name("NAME")
                 .action(ArgAction::Append),
-            flag("abort", "Return to the old version, before the point of no return"),
-            flag("finish", "Also upgrade the member of --keep"),
-            flag("revert", "Make the member of --keep the primary of the old version. All writes since the upgrade are lost"),
+            flag("abort", "Cancel the upgrade in progress and roll back to the old version, unless the upgrade has passed its point of no return"),
+            flag("finish", "Upgrade the standby that --keep left on the old version. You can then no longer use --revert"),
+            flag("revert", "Roll back to the old version by promoting the standby that --keep left on it. All writes since the upgrade are lost"),
             force(),
         ],
         "version" => vec![cluster(), members(), group()],
         CHECK => vec![
             cluster(),
             flag("json", "Print the result as JSON"),
-            flag("all-databases", "Test the extensions and collations of all databases, for up to ten minutes instead of three seconds"),
-            file("haproxy", None, "Also test whether HAProxy with this file or directory would follow a failover; may be repeated")
+            flag("all-databases", "Allow up to ten minutes instead of three seconds for testing the extensions and collations of all databases"),
+            file("haproxy", None, "Also test whether HAProxy would follow a failover with this configuration file or directory; may be repeated")
                 .action(ArgAction::Append),
             group(),
         ],
         WHY => vec![
             members().help("Show only the entries of these members, and other members' entries that mention them"),
-            option("CLUSTER_NAME", None, "The cluster, instead of the configured one").long("cluster"),
+            option("CLUSTER_NAME", None, "Name of the cluster (default: scope in the configuration file)").long("cluster"),
             option("at", None, "Show entries within one minute of this time: ISO 8601, or a time of day"),
             option("since", None, "Show only entries from this time on"),
             option("until", None, "Show only entries up to this time"),
             option("limit", Some('n'), "Show at most this many of the newest entries (default: 100)"),
-            file("file", None, "Read a journal from disk instead of asking the members; may be repeated")
+            file("file", None, "Read this decision journal from disk instead of asking the members; may be repeated")
                 .action(ArgAction::Append),
             format(),
             group(),

@@ -49,7 +49,7 @@ pub fn with_commands_by_task(program: Command) -> Command {
     let groups = TASKS.iter().map(group).join("\n");
     program
         .help_template(format!("{{about}}\n\nUsage: {{usage}}\n\n{groups}\nOptions:\n{{options}}{{after-help}}"))
-        .after_help("`primacy help COMMAND` has options and examples. To see a failover on this machine, run `primacy demo`.")
+        .after_help("Run `primacy help COMMAND` for a command's options and examples. To see a failover on this machine, run `primacy demo`.")
 }
 
 /// Returns what the operator may have meant by an unknown command or option.

@@ -10,14 +10,14 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
     let directory = || {
         path(
             "directory",
-            "Keep all files below this directory, for any user, and use no service",
+            "Keep all files in this directory and use no systemd service, so that any user can run the command",
         )
     };
     let address = || {
         value(
             "address",
             "HOST",
-            "The IP address or name under which other hosts reach the new one",
+            "IP address or DNS name at which the other hosts reach the new host",
         )
         .action(ArgAction::Append)
     };
@@ -25,7 +25,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         value(
             "client-name",
             "HOST",
-            "A name or address under which applications reach the cluster; may be repeated",
+            "DNS name or IP address to which applications connect, for the server certificates; may be repeated",
         )
         .action(ArgAction::Append)
     };
@@ -33,14 +33,14 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         value(
             "valid-for",
             "DAYS",
-            "Lifetime of each host certificate, also after a renewal (default: 3650). The CAs and the replication certificate last until `rekey` replaces them",
+            "Lifetime of each host certificate, also of renewed ones (default: 3650). The CA certificates and the replication certificate are always valid for 100 years",
         )
     };
     let repo = || {
         value(
             "repo",
             "NUMBER",
-            "Read this repository of pgbackrest.conf (default: the first)",
+            "Number of the repository in pgbackrest.conf to read (default: the first repository)",
         )
     };
     let target = || {
@@ -48,7 +48,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             value(
                 "to",
                 "TIME",
-                "The time to restore, such as '2026-01-31 14:30+01' or '10 minutes ago'; or now, or latest for the end of the archive",
+                "Target time of the point-in-time recovery, such as '2026-01-31 14:30+01', '10 minutes ago', or 'now'. With 'latest', recovery continues to the end of the WAL archive",
             ),
             value(
                 "to-lsn",
@@ -59,21 +59,21 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             value(
                 "to-name",
                 "NAME",
-                "Restore up to this point of pg_create_restore_point()",
+                "Restore up to this named restore point, which pg_create_restore_point() has created",
             ),
             flag(
                 "exclusive",
-                "Stop just before the record of --to-lsn, or the commit of --to-xid",
+                "Stop the recovery just before the WAL record in --to-lsn, or the commit in --to-xid",
             ),
             value(
                 "backup",
                 "LABEL",
-                "The backup to start from (default: the last one that fits)",
+                "Label of the backup to start from (default: the last backup that is suitable for the recovery target)",
             ),
             value(
                 "timeline",
                 "NUMBER",
-                "The timeline of the target, if the archive has several histories",
+                "Timeline of the recovery target, if the WAL archive has several timelines that contain the target",
             ),
         ]
     };
@@ -89,14 +89,21 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             value(
                 "name",
                 "NAME",
-                "The name of the member (default: the host's)",
+                "Name of the new member (default: the host name)",
             ),
-            value("site", "NAME", "The zone or data center of this host"),
+            value(
+                "site",
+                "NAME",
+                "Availability zone or data center of this host",
+            ),
             path(
                 "bin-dir",
-                "PostgreSQL's programs, if they are not those of the newest package",
+                "Directory of the PostgreSQL binaries (default: that of the newest installed package)",
             ),
-            flag("no-start", "Write the files, and do not start the service"),
+            flag(
+                "no-start",
+                "Write the configuration and the certificates, but do not start the service",
+            ),
             directory(),
         ]
     };
@@ -117,7 +124,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 client_name(),
                 path(
                     "data-dir",
-                    "The data on all members (default: /var/lib/postgresql/CLUSTER_NAME/data; on Red Hat, /var/lib/pgsql/primacy-CLUSTER_NAME/data)",
+                    "PostgreSQL's data directory on all members (default: /var/lib/postgresql/CLUSTER_NAME/data; on Red Hat, /var/lib/pgsql/primacy-CLUSTER_NAME/data)",
                 ),
                 value(
                     "port",
@@ -129,29 +136,29 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                     "PORT",
                     "Port of the REST API (default: 8008). Routers serve health checks and metrics on this port + 1",
                 ),
-                value("store-port", "PORT", "Port of the store (default: 2380)"),
+                value("store-port", "PORT", "Port of the embedded Raft store, the cluster's DCS (default: 2380)"),
                 value(
                     "router-port",
                     "PORT",
-                    "Port of the routers (default: 5000). This port + 1 leads to the replicas",
+                    "Port on which routers accept connections to the primary (default: 5000). Connections to the replicas use this port + 1",
                 ),
                 value(
                     "locale",
                     "NAME",
-                    "The collation and character type of the databases (default: C.UTF-8)",
+                    "Locale for the collation and character classification of the databases (default: C.UTF-8)",
                 ),
                 valid_for(),
-                flag("tune", "Size PostgreSQL's memory and WAL for this host or its cgroup, in the cluster's settings"),
-                flag("adopt", "Make the running server on this host the first member. --port or --data-dir chooses among several"),
-                file("server-ca", None, "With --adopt: the root of the server's certificate, if the command does not find it"),
-                flag("new-certificate", "With --adopt: replace the server's certificate, because no client verifies it"),
+                flag("tune", "Set PostgreSQL's memory and WAL parameters in the dynamic configuration to suit this host or its cgroup"),
+                flag("adopt", "Make the PostgreSQL server that runs on this host the first member. If several servers run, choose one with --port or --data-dir"),
+                file("server-ca", None, "With --adopt: the root CA certificate for the server's certificate, if the command does not find it automatically"),
+                flag("new-certificate", "With --adopt: replace the server's certificate with a new one. Use this only if no client verifies the certificate"),
                 flag("dry-run", "With --adopt: print the plan, and change nothing"),
                 force(),
                 flag(
                     "restore",
-                    "Take the data and the settings from the stanza CLUSTER_NAME of pgBackRest",
+                    "Restore the data and the dynamic configuration from the pgBackRest backups in the stanza CLUSTER_NAME",
                 ),
-                value("stanza", "NAME", "With --restore: the stanza, if the copy has another name than the original").requires("restore"),
+                value("stanza", "NAME", "With --restore: the pgBackRest stanza to restore from, if its name differs from CLUSTER_NAME").requires("restore"),
                 repo().requires("restore"),
             ],
             target(),
@@ -161,16 +168,16 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         "invite" => vec![
             address().required_unless_present("switchover"),
             client_name(),
-            flag("router", "Invite a router"),
-            flag("witness", "Invite a witness"),
-            value("standby-cluster", "NAME", "Invite the first member of a second site, which follows this cluster (experimental)"),
-            value("clients", "NETWORK", "With --standby-cluster: further applications and routers of that site; may be repeated").action(ArgAction::Append),
-            flag("rekey", "With --standby-cluster: only give an existing site the keys of `rekey --compromised`"),
-            flag("switchover", "Let `switchover-site` on the other site use this cluster for an hour (experimental)"),
+            flag("router", "Invite a router, through which applications connect, instead of a member"),
+            flag("witness", "Invite a witness, a voting member of the embedded Raft store that runs no PostgreSQL"),
+            value("standby-cluster", "NAME", "Invite the first member of a new standby cluster with this name, which replicates from this cluster (experimental)"),
+            value("clients", "NETWORK", "With --standby-cluster: an additional network from which applications and routers may log in to the standby cluster; may be repeated").action(ArgAction::Append),
+            flag("rekey", "With --standby-cluster: give an existing standby cluster its new certificates after `primacy rekey --compromised`, instead of creating one"),
+            flag("switchover", "Give `primacy switchover-site` in the other cluster administrative access to this cluster for one hour (experimental)"),
             file(
                 "output",
                 Some('o'),
-                "Write to this new file instead of a pipe",
+                "Write the invitation to this new file instead of a pipe",
             ),
             directory(),
         ],
@@ -179,7 +186,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
                 Arg::new("FILE").value_hint(ValueHint::FilePath),
                 flag(
                     "rekey",
-                    "Replace this host's keys with those of `primacy rekey`",
+                    "Replace this host's certificates and private keys after `primacy rekey` has rotated the CAs",
                 ),
                 flag("renew", "Renew this host's certificates now, even if more than a third of their lifetime is left"),
             ],
@@ -189,7 +196,7 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
         "rekey" => vec![
             flag(
                 "compromised",
-                "A member's keys were stolen: also replace the root that applications trust, and the link to a second site",
+                "Use this if a member's private keys were stolen: also replace the root CA that applications trust, and the certificate with which a standby cluster replicates",
             ),
             valid_for(),
             directory(),
@@ -203,21 +210,21 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             value(
                 "daily",
                 "HH:MM",
-                "enable: the time of the daily backup, in UTC",
+                "With enable: time of the daily backup, in UTC",
             ),
             flag(
                 "if-due",
-                "run, verify: do nothing if it is not due, or if another member is responsible",
+                "With run or verify: do nothing if no backup or restore test is due, or if another member is responsible for it",
             ),
-            value("verify", "DAY", "enable: test a restore each week on this day, such as sunday; or never"),
-            path("into", "verify: put the copy there instead of beside the data directory"),
+            value("verify", "DAY", "With enable: day of the weekly restore test, such as 'sunday', or 'never' to turn the test off"),
+            path("into", "With verify: restore into this directory instead of beside the data directory"),
             repo(),
             flag(
                 "full",
-                "run: take a full backup, also if a differential one is possible",
+                "With run: take a full backup, even if a differential backup is possible",
             ),
             choice(
-                option("format", Some('f'), "list: output format").value_name("FORMAT"),
+                option("format", Some('f'), "With list: output format").value_name("FORMAT"),
                 &crate::render::Format::NAMES,
             ),
             force(),
@@ -228,19 +235,19 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             vec![
                 flag(
                     "beside",
-                    "Start a temporary server with that data. COMMAND runs against it",
+                    "Restore into a temporary server, and leave the cluster unchanged. If you give COMMAND, it runs against that server",
                 ),
                 path(
                     "into",
-                    "With --beside: put the copy there instead of beside the data directory",
+                    "With --beside: restore into this directory instead of beside the data directory",
                 ),
                 flag(
                     "replace",
-                    "Replace the cluster's data. Later commits are lost",
+                    "Replace the cluster's data with the restored data. All commits after the recovery target are lost",
                 ),
                 repo(),
                 flag("dry-run", "Print the backup and the timeline that a restore would use, and change nothing"),
-                flag("abort", "Undo an interrupted --replace"),
+                flag("abort", "Roll back an interrupted `restore --replace`"),
                 force(),
             ],
         ]
