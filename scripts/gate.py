@@ -18,7 +18,7 @@ from pathlib import Path
 import gate_log
 
 NIGHTLY = ".ci/nightly"
-GROUPS = ["1", "2", "3"]
+GROUPS = ["1", "2", "3", "4"]
 SHIPPED = ["Cargo.toml", "Cargo.lock", ".cargo", "src", "crates", "packaging", ":!*/tests/*", ":!*/tests.rs", ":!*_tests.rs"]
 SHIPPED += [f"scripts/{name}" for name in ("deb.sh", "dist.sh", "licenses.py", "stage.sh", "units.sh")]
 # With one of these variables, a part would test less, or another program.
