@@ -153,7 +153,7 @@ kinds! {
         "The failure of a single host would stop writes. Either the embedded store needs that host for its quorum, or `synchronous_mode_strict` is on and that host has the only standby that can confirm commits. `primacy check` finds this problem."
         => "Start the hosts that are down, or add a member. For the quorum of the embedded store, it is enough to add a witness, which is a voting member without PostgreSQL.";
     StoreRelease "store.release" Warning:
-        "This release of etcd can confirm an expired lease while its disk hangs, so a former leader could believe that it still holds the leader lock. Primacy protects itself by verifying each renewal. The problem is reported only while a member runs Patroni, or an early release of Primacy without that protection."
+        "While its disk hangs, this release of etcd can tell a leader that the leader lock was renewed, although the lock has already expired. Two members could then accept writes. Primacy protects itself by verifying each renewal. The problem is reported only while a member runs Patroni, or an early release of Primacy without that protection."
         => "Update etcd to 3.4.31, 3.5.13, or a later release.";
     StoreSlow "store.slow" Warning:
         "A read from the DCS took more than a quarter of `retry_timeout`. If the DCS gets slower, the leader may fail to renew its lock in time, and writes may stop. `primacy check` finds this problem."
