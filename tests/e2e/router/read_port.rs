@@ -240,6 +240,20 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         reader.check("SELECT 1", "1").await?;
     }
 
+    // Readers share the connections that the writers leave free, and a writer waits for the end of their long requests.
+    drop(readers);
+    let mut writers = connect_many(router.port, "scarce", 6).await?;
+    let mut readers = connect_many(router.read_port, "scarce", 3).await?;
+    try_join_all(readers.iter_mut().map(|it| it.check("SELECT 1", "1"))).await?;
+    let write = async {
+        let is_reading = "count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+        wait_true(cluster.agents[0].postgres_port, is_reading).await?;
+        writers.extend(connect_many(router.port, "scarce", 2).await?);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(readers[0].check("SELECT 1 FROM pg_sleep(3)", "1"), write)?;
+    drop(writers);
+
     // Readers that cannot move are closed when the last connection is in use.
     let mut pinned = connect_many(router.read_port, "app", 20).await?;
     for reader in &mut pinned {

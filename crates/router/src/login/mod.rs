@@ -44,7 +44,7 @@ use self::secret::{Secret, Verifier};
 use self::startup::Replication;
 use crate::Router;
 use crate::routes::{Order, Port, Server, Target};
-use crate::session::{Shortage, Ticket};
+use crate::session::Ticket;
 use crate::socket::Socket;
 
 /// The request code of a cancel request that one router passes to another. It is never passed on again.
@@ -52,9 +52,6 @@ pub(crate) const PASSED_CANCEL_CODE: u32 = (1234 << 16) | 5900;
 
 /// Maximum number of unauthenticated clients for whose messages the router waits. It bounds the memory that they can occupy.
 const MAX_OPEN_LOGINS: usize = 1024;
-
-/// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
-const MAX_READER_LOGINS: usize = 4;
 
 /// The codes of the authentication requests.
 mod request {
@@ -105,7 +102,6 @@ pub(crate) struct Logins {
     /// The last answer to a request for TLS.
     has_tls: Mutex<Option<bool>>,
     places: Semaphore,
-    readers_on_primary: Semaphore,
     /// The source of the salts of unknown roles.
     decoy_seed: [u8; 32],
     refused: [AtomicU64; Reason::LABELS.len()],
@@ -119,7 +115,6 @@ impl Logins {
             options,
             has_tls: Mutex::default(),
             places: Semaphore::new(MAX_OPEN_LOGINS),
-            readers_on_primary: Semaphore::new(MAX_READER_LOGINS),
             decoy_seed: rand::random(),
             refused: Default::default(),
         })
@@ -388,21 +383,15 @@ impl Identity {
         }
         let mut reader_turn = None;
         if self.port == Port::Read && router.routes.is_primary(server) {
-            reader_turn = logins.readers_on_primary.acquire().await.ok();
-            let shortage = Shortage::read(&*admission::control(server)?).await?;
-            // A long queue of counts must not make the server seem silent.
-            server.note_contact();
-            if shortage.concerns(&self.user, &self.database) {
+            let control = admission::control(server)?;
+            let turn = router.sessions.reader_turn(server, &control, self);
+            reader_turn = Some(turn.await?.map_err(|limit| {
                 let message = format!(
-                    "no replica is available, and the remaining connections of the primary {} are reserved for writers",
+                    "each replica is unavailable or lags by more than router.max_lag, and the remaining connections of {limit} on the primary {} are reserved for writers",
                     server.name
                 );
-                return Err(Failure::Full(Refusal::new(
-                    Reason::Overload,
-                    "53300",
-                    message,
-                )));
-            }
+                Failure::Full(Refusal::new(Reason::Overload, "53300", message))
+            })?);
         }
         let mut place = None;
         let options = match &self.origin {

@@ -227,7 +227,11 @@ impl Login<'_> {
                 }
                 Failure::Refused(refusal) => return Err(refusal.into()),
                 Failure::Full(refusal)
-                    if full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_TIMEOUT =>
+                    if full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_TIMEOUT
+                        && !router
+                            .sessions
+                            .awaits_readers(&target.server, &identity)
+                            .await =>
                 {
                     return Err(refusal.into());
                 }

@@ -1,66 +1,165 @@
 //! Keeps readers from taking the connections that writers need on the primary.
 //!
 //! The server's own count decides, so the writers of other routers and direct clients are protected too. While a limit is nearly reached,
-//! no reader under it logs in, and each one ends its backend at its next boundary. A reader logs in again for its next request.
+//! each reader under it ends its backend at its next boundary. For their requests, the readers take turns with half of the free
+//! connections, so that reads get slower instead of stopping.
 
 use std::time::{Duration, Instant};
 
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::sleep;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
 use super::Sessions;
+use super::registry::Entry;
 use super::releasing::Purpose;
 use super::returning::RESERVED_CONNECTIONS;
-use crate::routes::{Port, Routes, Server};
+use crate::login::Identity;
+use crate::routes::{Order, Port, Routes, Server};
 
 /// Time between two counts while the primary has readers. Several fit into the second for which a new client waits for a free connection.
 const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Readers leave `$1` connections of the server free, and as many of a role or a database, but at most a quarter of its limit.
+/// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
+const TURN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
+const MAX_READER_LOGINS: usize = 4;
+
+/// Lists the limits that are nearly reached: the role or database, if any, and the connections that an ordinary role can still open.
+/// The reserve is `$1` connections of the server, and as many of a role or a database, but at most a quarter of its limit.
 /// A role without `pg_read_all_stats` sees no `backend_type`.
 const SHORTAGE: &str = "WITH backends AS (SELECT usesysid, datid FROM pg_stat_activity \
-        WHERE usesysid IS NOT NULL AND datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend') \
-    SELECT count(*) + $1 >= current_setting('max_connections')::int, \
-        count(*) >= current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int \
-            - coalesce(current_setting('reserved_connections', true)::int, 0), \
-        ARRAY(SELECT convert_to(rolname::text, 'SQL_ASCII') FROM pg_roles WHERE rolconnlimit > 0 AND NOT rolsuper \
-            AND (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid) + least($1, rolconnlimit / 4) >= rolconnlimit), \
-        ARRAY(SELECT convert_to(datname::text, 'SQL_ASCII') FROM pg_database WHERE datconnlimit > 0 \
-            AND (SELECT count(*) FROM backends WHERE datid = pg_database.oid) + least($1, datconnlimit / 4) >= datconnlimit) \
-    FROM backends";
+        WHERE usesysid IS NOT NULL AND datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend'), \
+    reserved AS (SELECT current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true)::int, 0) AS n) \
+    SELECT convert_to(role::text, 'SQL_ASCII'), convert_to(database::text, 'SQL_ASCII'), free FROM ( \
+        SELECT NULL::name, NULL::name, current_setting('max_connections')::int - n - (SELECT count(*) FROM backends), greatest($1 - n, 0) FROM reserved \
+        UNION ALL SELECT rolname, NULL, rolconnlimit - (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid), least($1, rolconnlimit / 4) \
+            FROM pg_roles WHERE rolconnlimit > 0 AND NOT rolsuper \
+        UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), least($1, datconnlimit / 4) \
+            FROM pg_database WHERE datconnlimit > 0 \
+    ) AS limits (role, database, free, reserve) WHERE free <= reserve";
 
-/// The limits of connections that a server has nearly reached.
-pub(crate) struct Shortage {
-    is_server_crowded: bool,
-    /// Only superusers can still log in.
-    is_server_full: bool,
-    roles: Vec<Vec<u8>>,
-    databases: Vec<Vec<u8>>,
+/// A limit of connections that is nearly reached. Without a role and a database, it is `max_connections`.
+struct Limit {
+    role: Option<Vec<u8>>,
+    database: Option<Vec<u8>>,
+    free: usize,
 }
 
-impl Shortage {
-    pub(crate) async fn read(control: &Client) -> Result<Self, Error> {
-        let row = control
-            .query_typed_one(SHORTAGE, &[(&RESERVED_CONNECTIONS, Type::INT4)])
+impl Limit {
+    async fn read_all(control: &Client) -> Result<Vec<Self>, Error> {
+        let rows = control
+            .query_typed(SHORTAGE, &[(&RESERVED_CONNECTIONS, Type::INT4)])
             .await?;
-        let is_server_full = row.try_get(1)?;
-        Ok(Self {
-            is_server_crowded: is_server_full || row.try_get(0)?,
-            is_server_full,
-            roles: row.try_get(2)?,
-            databases: row.try_get(3)?,
-        })
+        let limit = |row: &tokio_postgres::Row| {
+            Ok(Limit {
+                role: row.try_get(0)?,
+                database: row.try_get(1)?,
+                free: usize::try_from(row.try_get::<_, i64>(2)?).unwrap_or(0),
+            })
+        };
+        rows.iter().map(limit).collect()
     }
 
-    pub(crate) fn concerns(&self, user: &[u8], database: &[u8]) -> bool {
-        self.is_server_crowded
-            || self.roles.iter().any(|it| it == user)
-            || self.databases.iter().any(|it| it == database)
+    fn is_of_server(&self) -> bool {
+        self.role.is_none() && self.database.is_none()
     }
+
+    fn applies_to(&self, user: &[u8], database: &[u8]) -> bool {
+        self.role.as_ref().is_none_or(|it| it == user)
+            && self.database.as_ref().is_none_or(|it| it == database)
+    }
+
+    fn has_reader(&self, entry: &Entry, server: &Server) -> bool {
+        let key = &entry.program.key;
+        key.port == Port::Read && self.applies_to(&key.user, &key.database) && entry.is_on(server)
+    }
+
+    fn name(&self) -> &'static str {
+        match (&self.role, &self.database) {
+            (Some(_), _) => "the role's CONNECTION LIMIT",
+            (_, Some(_)) => "the database's CONNECTION LIMIT",
+            _ => "max_connections",
+        }
+    }
+}
+
+/// The readers that wait to log in on the primary, in the order of their arrival.
+pub(super) struct ReaderQueue {
+    logins: Semaphore,
+    front: Mutex<()>,
+}
+
+impl Default for ReaderQueue {
+    fn default() -> Self {
+        Self {
+            logins: Semaphore::new(MAX_READER_LOGINS),
+            front: Mutex::default(),
+        }
+    }
+}
+
+/// A reader's right to log in on the primary. It must last until the login has ended.
+pub(crate) struct ReaderTurn<'a> {
+    _login: Option<SemaphorePermit<'a>>,
+    /// Near a limit, the next reader's count must include this login.
+    _front: Option<MutexGuard<'a, ()>>,
 }
 
 impl Sessions {
+    /// Waits for a reader's turn to log in on the primary. Returns the name of a limit instead if waiting in the queue would not help.
+    pub(crate) async fn reader_turn(
+        &self,
+        server: &Server,
+        control: &Client,
+        reader: &Identity,
+    ) -> Result<Result<ReaderTurn<'_>, &'static str>, Error> {
+        let login = self.readers.logins.acquire().await.ok();
+        let front = self.readers.front.lock().await;
+        loop {
+            let mut limits = Limit::read_all(control).await?;
+            // A long queue of counts must not make the server seem silent.
+            server.note_contact();
+            limits.retain(|it| it.applies_to(&reader.user, &reader.database));
+            let is_used_up = |it: &&Limit| self.readers_under(it, server) >= it.free;
+            match limits.iter().rfind(is_used_up) {
+                None => {
+                    return Ok(Ok(ReaderTurn {
+                        _login: login,
+                        _front: (!limits.is_empty()).then_some(front),
+                    }));
+                }
+                // Other readers are about to give way. The limit of one role or database must not hold up the queue of all.
+                Some(it)
+                    if it.is_of_server()
+                        && it.free > 0
+                        && server.order(Port::Read) == Order::Relay =>
+                {
+                    sleep(TURN_INTERVAL).await;
+                }
+                Some(limit) => return Ok(Err(limit.name())),
+            }
+        }
+    }
+
+    /// Returns whether a writer finds no free connection only because readers have yet to end their transactions.
+    pub(crate) async fn awaits_readers(&self, server: &Server, client: &Identity) -> bool {
+        let (Port::Primary, Some(control)) = (client.port, server.control()) else {
+            return false;
+        };
+        let limits = Limit::read_all(&control).await.unwrap_or_default();
+        (limits.iter()).any(|it| {
+            it.applies_to(&client.user, &client.database) && self.readers_under(it, server) > 0
+        })
+    }
+
+    fn readers_under(&self, limit: &Limit, server: &Server) -> usize {
+        let entries = self.entries.lock();
+        (entries.values().filter(|it| limit.has_reader(it, server))).count()
+    }
+
     /// Makes the readers on a server give way whenever it is the primary, and is short of connections. It never returns.
     pub(crate) async fn protect_writers<T>(
         &self,
@@ -75,21 +174,15 @@ impl Sessions {
             requests.clear();
             if server.has_sessions_of(Port::Read)
                 && routes.is_primary(server)
-                && let Ok(shortage) = Shortage::read(control).await
-                && (shortage.is_server_crowded
-                    || !shortage.roles.is_empty()
-                    || !shortage.databases.is_empty())
+                && let Ok(limits) = Limit::read_all(control).await
+                && !limits.is_empty()
             {
                 let purpose = Purpose::GiveWay {
-                    closes: shortage.is_server_full,
+                    closes: limits.iter().any(|it| it.is_of_server() && it.free == 0),
                 };
                 let (entries, now) = (self.entries.lock(), Instant::now());
-                let readers = entries.values().filter(|entry| {
-                    let key = &entry.program.key;
-                    key.port == Port::Read
-                        && shortage.concerns(&key.user, &key.database)
-                        && entry.is_on(server)
-                });
+                let readers = (entries.values())
+                    .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
                 requests.extend(readers.map(|entry| entry.request_visit(now, purpose)));
             }
         }

@@ -51,7 +51,6 @@ use std::time::Instant;
 
 use tokio::net::TcpStream;
 
-pub(crate) use self::crowding::Shortage;
 use self::databases::Database;
 use self::link::{Broken, Conversation, Link};
 use self::obstacle::Obstacle;

@@ -12,6 +12,7 @@ use primacy_model::routing::ListedSession;
 use tokio::sync::{Notify, Semaphore};
 
 use super::cancel::MAX_PASSED_CANCELS;
+use super::crowding::ReaderQueue;
 use super::databases::Databases;
 use super::obstacle::Obstacle;
 use super::passing;
@@ -153,6 +154,7 @@ pub(crate) struct Sessions {
     pub(crate) barriers: AtomicU64,
     programs: Programs,
     pub(super) returns: Returns,
+    pub(super) readers: ReaderQueue,
     pub(super) moves: AtomicU64,
     pub(super) probes: AtomicU64,
     pub(super) held_ms: AtomicU64,
@@ -172,6 +174,7 @@ impl Default for Sessions {
             barriers: AtomicU64::default(),
             programs: Programs::default(),
             returns: Returns::default(),
+            readers: ReaderQueue::default(),
             moves: AtomicU64::default(),
             probes: AtomicU64::default(),
             held_ms: AtomicU64::default(),
