@@ -167,12 +167,16 @@ impl Chooser {
             _ => END_DELAY,
         };
         let mut members = facts.cluster?.members.iter();
-        let is_present = members.any(|it| slot_name(&it.name) == slot_name(&member));
+        let is_about_member = |name: &str| slot_name(name) == slot_name(&member);
+        let was_absent = (self.sent.problems.iter())
+            .any(|it| it.id == ProblemKind::Stopped.id() && is_about_member(&it.member));
+        let has_left = was_absent && !members.any(|it| is_about_member(&it.name));
         Some(Change {
             due: since + delay,
-            event: match id == ProblemKind::Stopped.id() && !is_present {
-                true => Event::Left { id, member },
-                false => Event::Resolved { id, member },
+            event: match ProblemKind::find(&id) {
+                _ if has_left => Event::Left { id, member },
+                Some(kind) if kind.expires() => Event::Expired { id, member },
+                _ => Event::Resolved { id, member },
             },
             entry: NotifiedProblem {
                 state: NotifiedState::Ended,

@@ -22,6 +22,11 @@ pub(super) enum Event {
         id: String,
         member: String,
     },
+    /// A problem that is reported only for a limited time is gone, so its cause may remain.
+    Expired {
+        id: String,
+        member: String,
+    },
     /// The cluster has stopped waiting for an absent member.
     Left {
         id: String,
@@ -75,6 +80,10 @@ impl Event {
                     "Resolved: the problem [{id}] of {member} has ended."
                 )]
             }
+            Event::Expired { id, member } => vec![format!(
+                "The problem [{id}] of {member} is no longer reported. Primacy reports this problem only for a limited time, \
+                 so make sure that its cause is fixed."
+            )],
             Event::Left { id, member } => vec![format!(
                 "The member {member} has not returned. The cluster no longer waits for it, because it was removed with `primacy forget`, \
                  or has been absent for member_slots_ttl [{id}]"
@@ -92,6 +101,7 @@ impl Event {
             Event::Resolved { id, member } => {
                 json!({"type": "resolved", "id": id, "member": member})
             }
+            Event::Expired { id, member } => json!({"type": "expired", "id": id, "member": member}),
             Event::Left { id, member } => json!({"type": "left", "id": id, "member": member}),
             Event::Test => json!({"type": "test"}),
         }

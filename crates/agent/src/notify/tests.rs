@@ -122,6 +122,7 @@ fn abridged(news: News) -> String {
     let word = |event| match event {
         Event::Problem { problem, .. } => format!("+{}", problem.id),
         Event::Resolved { id, .. } => format!("-{id}"),
+        Event::Expired { id, .. } => format!("{id} expired"),
         Event::Left { member, .. } => format!("{member} has left"),
         other => format!("{other:?}"),
     };
@@ -350,4 +351,18 @@ async fn a_command_that_hangs_is_killed_with_its_children() {
     )
     .await
     .unwrap();
+}
+
+#[test]
+fn a_problem_that_ends_with_a_time_limit_or_with_its_member_is_not_called_resolved() {
+    let mut world = World::new();
+    world.own[0] = vec![problem(ProblemKind::RouterLost, "shop")];
+    world.own[2] = vec![problem(ProblemKind::DiskSpace, "pg3")];
+    world.expect(300, &["pg1: +router.lost +postgres.disk-space"]);
+    world.own[0].clear();
+    world.expect(100, &["pg1: router.lost expired"]);
+    world.stop(2);
+    world.expect(100, &["pg1: +member.stopped"]);
+    world.cluster.status.retain_slots.retain(|it| it != "pg3");
+    world.expect(100, &["pg1: pg3 has left pg3 has left"]);
 }

@@ -43,6 +43,19 @@ impl ProblemKind {
         }
     }
 
+    /// Returns whether the problem can end after a time limit, although nobody has fixed its cause.
+    pub fn expires(self) -> bool {
+        matches!(
+            self,
+            Self::ArchiveGap
+                | Self::LostCommits
+                | Self::RouterLoginRefused
+                | Self::RouterLost
+                | Self::SlotDiverged
+                | Self::SlotExpired
+        )
+    }
+
     /// Returns the remedy that ends a one-line message. The full remedy is too long for that, and may refer to the message itself.
     pub fn short_remedy(self) -> &'static str {
         match self {
