@@ -27,13 +27,13 @@ pub fn reference() -> String {
 
 /// Where the settings of a group belong.
 fn place(group: &Group) -> String {
-    let mut place = format!("In {}", layer_name(group.layer));
+    let mut place = format!("Set these in {}", layer_name(group.layer));
     if group.sections.len() > 1 {
         let mut sections = group
             .sections
             .iter()
             .map(|(section, _)| format!("`{section}`"));
-        place.push_str(", in each of the sections ");
+        place.push_str(". They are available in each of the sections ");
         place.push_str(&sections.join(", "));
     }
     match group.origin {
@@ -44,9 +44,9 @@ fn place(group: &Group) -> String {
 
 fn layer_name(layer: Layer) -> &'static str {
     match layer {
-        Layer::Member => "the member's file",
-        Layer::Cluster => "the cluster-wide configuration",
-        Layer::Both => "the member's file, or in the cluster-wide configuration",
+        Layer::Member => "the local configuration file",
+        Layer::Cluster => "the dynamic configuration",
+        Layer::Both => "the local configuration file or the dynamic configuration",
     }
 }
 

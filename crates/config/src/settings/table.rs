@@ -42,17 +42,17 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "name" MemberName, Required, AgentRestart, Env =>
-                "Name of the member, unique in the cluster. It is also the `application_name` of its replication connections.";
+                "Name of the member, which must be unique in the cluster. It is also the `application_name` of the member's replication connections.";
             "scope" Text, Required, AgentRestart, Env =>
-                "Name of the cluster, the same on all members. It is also PostgreSQL's `cluster_name`.";
+                "Name of the cluster, which must be the same on all members. It is also PostgreSQL's `cluster_name`.";
             "site" Unchecked(&Text), Unset, Live, Env =>
-                "The zone or data center of the host. A witness has one too.";
+                "Availability zone or data center of this host. Set it on a witness too, which is a member of the embedded store that runs no PostgreSQL server.";
             "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "thread_stack_size" StackSize, Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "namespace" Unchecked(&Text), Is("service"), AgentRestart, Env =>
-                "First part of the cluster's keys in the store: `/NAMESPACE/SCOPE/`. If set, it also replaces `kubernetes.namespace`.";
+                "Prefix of the cluster's keys in the DCS, which are stored under `/NAMESPACE/SCOPE/`. If you set it, it also overrides `kubernetes.namespace`.";
         },
     },
     Group {
@@ -62,31 +62,31 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "ttl" Seconds(20), Is("30"), Live =>
-                "Lifetime of the leader key. If the host of the primary is lost, and no fast failover is possible, the leader race begins when the key expires. The embedded store allows 4 s and more.";
+                "Lifetime of the leader key. The leader must renew this lease in the DCS before it expires. If the primary's host fails, the failover begins when the lease expires, unless synchronous mode allows a fast failover (see `primary_silence_timeout`). With the embedded store, the minimum is 4 s.";
             "loop_wait" Seconds(1), Is("10"), Live =>
-                "Time between two passes of the HA loop, and between two renewals of the leader key. `loop_wait + 2 * retry_timeout` must not exceed `ttl`: larger values are lowered.";
+                "Time between two runs of the HA loop, in which the agent checks the cluster. The leader renews the leader key at the same interval. `loop_wait + 2 * retry_timeout` must not exceed `ttl`, so the agents lower values that are too large.";
             "retry_timeout" Seconds(3), Is("10"), Live =>
-                "Maximum time for the attempts of one operation on the store or on PostgreSQL. A primary that cannot reach the store for longer is demoted, unless the other members let it continue: see `failsafe_mode`. The embedded store allows 1 s and more.";
+                "Maximum time for which the agent retries an operation on the DCS or on PostgreSQL. A primary that cannot reach the DCS for longer is demoted, unless the other members allow it to continue (see `failsafe_mode`). With the embedded store, the minimum is 1 s.";
             "maximum_lag_on_failover" Bytes(0), Is("1048576"), Live =>
-                "A replica that is further behind the last known WAL position of the leader does not take over.";
+                "Maximum replication lag with which a replica is eligible for promotion. The lag is measured from the leader's last known WAL position. A fast failover in synchronous mode ignores this limit, and so does a failover to a candidate that you name.";
             "check_timeline" Unchecked(&Bool), Is("false"), Live =>
-                "Replicas on an older timeline than the cluster's do not take over.";
+                "Whether a replica must be on the cluster's newest timeline to be eligible for promotion.";
             "failsafe_mode" Unchecked(&Bool), Unset, Live =>
-                "If the store fails, the primary continues as long as all other members respond to it. If the key is absent, it does so for about a minute; an explicit `false` turns that off too.";
+                "Whether the primary keeps running while it cannot reach the DCS. With `true`, it continues for as long as all other members respond to it. If the setting is absent, it continues under the same condition for about a minute, provided that no member runs Patroni. With `false`, it is demoted before its lease expires.";
             "manage_synchronized_standby_slots" Unchecked(&Bool), Unset, Never("the leader always sets a default for that parameter") =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni. The leader manages PostgreSQL's `synchronized_standby_slots` unless you set that parameter yourself.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
-                "Maintenance mode: the agents observe PostgreSQL, but do not start, stop, or promote it. Set it with `pause` and `resume`.";
+                "Whether the cluster is in maintenance mode. In this mode, the agents monitor PostgreSQL, but do not start, stop, or promote it automatically. Change the setting with `primacy pause` and `primacy resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>
-                "Maximum time for a failed primary to start again before another member takes over. With 0, a failover starts at once if it is possible. If the key is absent, a synchronous standby also takes over if crash recovery would take longer.";
+                "Maximum time that a crashed primary gets to start again before the cluster fails over. With 0, the cluster fails over at once if a replica is eligible for promotion. If the setting is absent, the cluster can also fail over to a synchronous standby at once, when that is faster than crash recovery.";
             "master_start_timeout" OldName("primary_start_timeout"), Unset, Live => "";
             "primary_stop_timeout" Seconds(0), Is("0"), Live =>
-                "Maximum time for a primary to stop in synchronous mode before it is killed. With 0, there is no limit.";
+                "Maximum time that a primary gets to shut down in synchronous mode. After this time, the agent kills it. With 0, there is no limit.";
             "master_stop_timeout" OldName("primary_stop_timeout"), Unset, Live => "";
             "primary_race_backoff" Unchecked(&Seconds(0)), Is("0"), Live =>
-                "Maximum time for which a replica that still receives WAL waits before it tries to take over.";
+                "Maximum time for which a replica postpones its own promotion because it is still receiving WAL. With 0, the replica does not wait.";
             "max_timelines_history" Unchecked(&Number(0)), Is("0"), Live =>
-                "Number of timelines that the store keeps in the cluster's history. With 0, it keeps all.";
+                "Number of timelines that the cluster's history in the DCS keeps. With 0, the history keeps all timelines.";
         },
     },
     Group {
@@ -96,23 +96,23 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "primary_hang_timeout" Seconds(0), Is("60"), Live =>
-                "Maximum time for which a running primary may leave probes unanswered before another member takes over. The default is twice the time that Linux gives a disk for one command. With 0, there is no limit.";
+                "Maximum time for which a running primary may fail to answer its agent's probes. After this time, the cluster fails over if another member is eligible for promotion. The default is twice the time that Linux allows a disk for one command. With 0, there is no limit.";
             "leader_ttl" Seconds(4), Unset, Live =>
-                "A shorter lifetime than `ttl` for the leader key alone, on any store that grants it. It speeds up the failovers that wait for the lease, as in asynchronous mode. It applies while every member supports it, and not in the first `ttl` of a leader. A primary that stands still for more than half of this time may be stopped.";
+                "Lifetime of the leader key, if it should be shorter than `ttl`. It speeds up the failovers that wait for the leader's lease to expire, as they do in asynchronous mode. It works with any DCS that grants such a short lease, but only while every member supports the setting. A new leader still uses `ttl` during its first `ttl` seconds. The risk is that a primary may be stopped if it stalls for more than half of `leader_ttl`.";
             "primary_silence_timeout" Unchecked(&Positive), Is("1"), Live =>
-                "Maximum time for which the host of the primary may be silent before its synchronous standbys replace it, without a wait for its lease. At least 0.5. If it is not set, a primary that has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines` gets 5 s. Raise it and `ttl` above the longest pause of your hosts, for example during a live migration or a snapshot. With 0, a failover waits until the lease has expired.";
+                "Time after which a synchronous standby replaces a primary whose host is unresponsive. This is called a fast failover, because it does not wait for the leader's lease to expire. The minimum is 0.5 s, and 0 turns fast failovers off. If the setting is absent, and the primary has neither `use_pg_rewind` nor `remove_data_directory_on_diverged_timelines`, the standbys wait 5 s. Raise this setting and `ttl` above the longest stall of your hosts, for example during a live migration or a snapshot.";
             "standby_silence_timeout" Unchecked(&Positive), Is("2.5"), Live =>
-                "Maximum time for which commits wait for a synchronous standby that has gone silent. Raise it if your hosts stand still for longer, for example during a live migration. With 0, commits wait until the member key expires or PostgreSQL's `wal_sender_timeout` is over.";
+                "Maximum time for which commits wait for an unresponsive synchronous standby. Raise it if your hosts stall for longer, for example during a live migration. With 0, commits wait until the standby's member key expires in the DCS, or until PostgreSQL's `wal_sender_timeout` ends the connection.";
         },
     },
     Group {
-        title: "Certificates of `primacy init`",
+        title: "Certificates of a cluster created with `primacy init`",
         layer: Cluster,
         origin: Primacy,
         sections: &[("", "")],
         settings: settings! {
             "client_names" Unchecked(&TEXTS), Unset, Live =>
-                "The names under which applications reach the cluster. `--client-name` adds one. A host's certificate gets them with its next `join` or `rekey`.";
+                "Names that applications use to connect to the cluster, and that the TLS certificates must therefore contain. The option `--client-name` adds a name. A host's certificate gets the names with the next `primacy join` or `primacy rekey`.";
         },
     },
     Group {
@@ -122,7 +122,7 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "acknowledged_problems" Unchecked(&TEXTS), Unset, Live =>
-                "Ids of warnings that the operator accepts. They stay visible, but count neither for the exit status of `check` nor for alerts. Critical problems cannot be acknowledged.";
+                "Ids of the warnings that you have decided to accept. These warnings stay visible, but they neither affect the exit status of `primacy check` nor trigger alerts. You cannot acknowledge a critical problem.";
         },
     },
     Group {
@@ -132,15 +132,15 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "synchronous_mode" SynchronousMode, Is("false"), Live =>
-                "Commits wait for synchronous standbys, and only these take over. With `quorum`, commits wait for any of them. A standby cluster ignores this setting.";
+                "Whether commits wait for synchronous standbys. In synchronous mode, only these standbys are eligible for promotion. With `quorum`, a commit waits for any `synchronous_node_count` of them, instead of specific ones. A standby cluster ignores this setting.";
             "synchronous_mode_strict" Bool, Is("false"), Live =>
-                "If no synchronous standby is left, writes wait for one instead of continuing without it.";
+                "Whether commits wait for a synchronous standby even if none is left. With `false`, the primary then continues without synchronous replication.";
             "synchronous_node_count" Number(1), Is("1"), Live =>
-                "Number of synchronous standbys.";
+                "Number of synchronous standbys that must confirm each commit.";
             "synchronous_cross_site" Unchecked(&Word(&["any", "prefer_remote", "remote_only", "prefer_local", "local_only", "balanced"])), Is("any"), Live =>
-                "The sites from which the synchronous standbys come, seen from the leader's `site`. With `prefer_remote`, the cluster survives the loss of that site.";
+                "Availability zones from which the leader chooses its synchronous standbys. `local` means the leader's own `site`, and `remote` means any other. With `prefer_remote`, the leader chooses standbys in other zones first, so that the cluster survives the failure of the leader's zone.";
             "maximum_lag_on_syncnode" Bytes(-1), Is("-1"), Live =>
-                "A synchronous standby that is further behind is replaced by another. With 0 or less, it is not.";
+                "Replication lag above which the leader replaces a synchronous standby with another standby. With 0 or less, this limit is off.";
         },
     },
     Group {
@@ -150,17 +150,17 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "postgresql.use_slots" Bool, Is("true"), Live =>
-                "Members stream through replication slots.";
+                "Whether standbys use replication slots to stream WAL.";
             "member_slots_ttl" Duration, Is("30min"), Live =>
-                "Time for which the slot of a lost member is kept, from PostgreSQL 11 on. With 0, it is dropped at once.";
+                "Time for which the replication slot of a member that is down is kept. This needs PostgreSQL 11 or later. With 0, the slot is dropped as soon as the member disappears from the DCS.";
             "forgotten_member" Unchecked(&Text), Unset, Live =>
-                "`primacy forget` sets it while it runs. The slot of this absent member is not kept.";
+                "Member that `primacy forget` is removing. The command sets this value while it runs, so that the agents drop the absent member's replication slot.";
             "slots" Unchecked(&Map), Unset, Live =>
-                "Permanent slots, which exist on every member that can take over. Each name has `type: physical`, or `type: logical` with `database` and `plugin`. `cluster_type` limits a slot to a `primary` or a `standby` cluster.";
+                "Permanent replication slots, which the agents keep on every member that is eligible for promotion. Give each slot name either `type: physical`, or `type: logical` together with `database` and `plugin`. To limit a slot to one kind of cluster, set its `cluster_type` to `primary` or `standby`.";
             "permanent_slots" OldName("slots"), Unset, Live => "";
             "permanent_replication_slots" OldName("slots"), Unset, Live => "";
             "ignore_slots" Unchecked(&List(&Map)), Unset, Live =>
-                "Slots that the agents never drop: a list of `name`, `type`, `database`, and `plugin`. A slot is kept if everything that one entry names is equal.";
+                "Replication slots that the agents never drop. Each entry of the list can have `name`, `type`, `database`, and `plugin`. A slot is kept if it matches all fields of one entry.";
         },
     },
     Group {
@@ -170,17 +170,17 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("standby_cluster", "")],
         settings: settings! {
             "host" Text, OneOf, Live =>
-                "Address of the primary in the other cluster, or several with commas. The section is active if `host`, `port`, or `restore_command` is set.";
+                "Address of the remote primary from which this standby cluster replicates. Separate several addresses with commas. A cluster is a standby cluster if `host`, `port`, or `restore_command` is set in this section.";
             "port" PORT, OneOf, Live =>
-                "Port of the remote primary, or one for each host, separated by commas. It is 5432 if only `host` is set.";
+                "Port of the remote primary. With several hosts, you can give one port for each host, separated by commas. If only `host` is set, the port is 5432.";
             "restore_command" Text, OneOf, Live =>
-                "Command that fetches WAL from the archive, on all members.";
+                "Command with which all members fetch WAL from the archive.";
             "primary_slot_name" Text, Unset, Live =>
                 "Replication slot on the remote primary. Without a slot, the remote primary may remove WAL that this cluster still needs.";
             "create_replica_methods" TEXTS, Like("`[basebackup]`"), Live =>
-                "Methods to create members of the standby cluster, in place of `postgresql.create_replica_methods`.";
+                "Methods for cloning a member of the standby cluster. They are used instead of `postgresql.create_replica_methods`.";
             "archive_cleanup_command" Text, Unset, Live =>
-                "Command that removes WAL from the archive, on all members.";
+                "Command with which all members remove old WAL from the archive.";
             "recovery_min_apply_delay" Text, Unset, Live =>
                 "Delay with which the standby leader replays WAL.";
         },
@@ -192,21 +192,21 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("tags", "")],
         settings: settings! {
             "nofailover" Flag, Is("false"), Live =>
-                "This member never takes over. Excludes `failover_priority`.";
+                "With `true`, this member is not eligible for promotion. Set either this tag or `failover_priority`, but not both.";
             "failover_priority" IntegerIn(0, i64::MAX), Is("1"), Live =>
-                "Of members with the same WAL position, the one with the highest priority takes over. With 0, it never does.";
+                "Priority of this member in a failover. Among candidates with the same WAL position, the one with the highest priority is promoted. With 0, the member is not eligible for promotion.";
             "clonefrom" Flag, Is("false"), Live =>
-                "New replicas prefer to copy their data from this member.";
+                "With `true`, new replicas prefer to clone this member instead of the leader.";
             "noloadbalance" Flag, Is("false"), Live =>
-                "`GET /replica` returns 503, so load balancers send no queries.";
+                "With `true`, the health check `GET /replica` returns 503, so that load balancers send no queries to this member.";
             "replicatefrom" Text, Unset, Live =>
-                "Name of the member from which this one streams, instead of the leader. It streams from the leader while that member is stopped, has diverged, or has not yet caught up.";
+                "Name of the member from which this member streams WAL (cascading replication). While the named member is stopped, has diverged, or has not yet caught up, this member streams from the leader.";
             "nosync" Flag, Is("false"), Live =>
-                "This member is never a synchronous standby. Excludes `sync_priority`.";
+                "With `true`, this member never becomes a synchronous standby. Set either this tag or `sync_priority`, but not both.";
             "sync_priority" IntegerIn(0, i64::MAX), Is("1"), Live =>
-                "Members with a higher priority become synchronous standbys first. With 0, the member never does.";
+                "Priority of this member when the leader chooses synchronous standbys. Members with a higher priority are chosen first. With 0, the member never becomes a synchronous standby.";
             "nostream" Bool, Is("false"), Live =>
-                "This member reads WAL from the archive only.";
+                "With `true`, this member does not stream WAL, and reads it only from the archive.";
         },
     },
     Group {
@@ -218,15 +218,15 @@ pub(super) static GROUPS: &[Group] = &[
             "listen" ListenList, Required, PostgresqlRestart, Env =>
                 "Addresses and port on which PostgreSQL listens, such as `10.0.0.11,127.0.0.1:5432`.";
             "connect_address" PublicAddress, Required, Live, Env =>
-                "Address at which members and clients reach PostgreSQL.";
+                "Address at which other members and clients reach this PostgreSQL server.";
             "proxy_address" PublicAddress, Unset, Live, Env =>
-                "Address of a connection pooler in front of PostgreSQL, which is published for clients.";
+                "Address of a connection pooler in front of this PostgreSQL server. The agent publishes the address so that clients can find the pooler.";
             "data_dir" Unchecked(&Path), Required, AgentRestart, Env =>
-                "Data directory. The agent creates it if necessary.";
+                "PostgreSQL's data directory. The agent creates it if necessary.";
             "config_dir" Unchecked(&Path), Like("`postgresql.data_dir`"), AgentRestart, Env =>
                 "Directory of PostgreSQL's configuration files.";
             "pgpass" Unchecked(&Path), Like("`~/pgpass`"), AgentRestart, Env =>
-                "Password file that the agent writes for PostgreSQL and its programs.";
+                "Password file that the agent writes for PostgreSQL and its tools, such as pg_basebackup.";
         },
     },
     Group {
@@ -241,20 +241,20 @@ pub(super) static GROUPS: &[Group] = &[
         ],
         settings: settings! {
             "username" Text, Required, Live, Env =>
-                "Name of the role. `superuser` manages the server, and `replication` streams WAL. `rewind` runs pg_rewind from PostgreSQL 11 on; without it, `superuser` does. `router`, which Patroni ignores, is the role of `primacy router`; without it, routers use `superuser`.";
+                "Name of the database role. The agent manages the server as the role in `superuser`, and standbys stream WAL as the role in `replication`. On PostgreSQL 11 or later, pg_rewind connects as the role in `rewind`. `primacy router` connects as the role in `router`, a section that Patroni ignores. If `rewind` or `router` is absent, the role in `superuser` is used instead.";
             "password" Text, Unset, Live, Env =>
                 "Password of the role. The agent sets it when it creates the cluster, and does not change it later.";
             "sslmode" Unchecked(&Text), Is("prefer"), Live, Env =>
-                "Whether connections use TLS, and what they check, as in libpq. If neither this setting nor `PGSSLMODE` is set, they use TLS if the server offers it.";
+                "Whether connections use TLS, and how they verify the server, as in libpq. If neither this setting nor `PGSSLMODE` is set, connections use TLS if the server offers it.";
             "sslcert" Unchecked(&Path), Unset, Live, Env => "Client certificate.";
-            "sslkey" Unchecked(&Path), Unset, Live, Env => "Key of the client certificate.";
-            "sslpassword" Unchecked(&Text), Unset, Live, Env => "Passphrase of the key, from PostgreSQL 13 on.";
-            "sslrootcert" Unchecked(&Path), Unset, Live, Env => "Authority of the servers' certificates.";
-            "sslcrl" Unchecked(&Path), Unset, Live, Env => "Revoked certificates. The agent's own sessions ignore them.";
-            "sslcrldir" Unchecked(&Path), Unset, Live, Env => "Directory of revoked certificates, from PostgreSQL 14 on. The agent's own sessions ignore it.";
-            "gssencmode" Unchecked(&Text), Unset, Live, Env => "GSSAPI encryption, from PostgreSQL 12 on. The agent's own sessions do not support it.";
-            "channel_binding" Unchecked(&Text), Unset, Live, Env => "Channel binding, from PostgreSQL 13 on. The agent's own sessions ignore it.";
-            "sslnegotiation" Unchecked(&Text), Unset, Live, Env => "`postgres` or `direct`, from PostgreSQL 17 on.";
+            "sslkey" Unchecked(&Path), Unset, Live, Env => "Private key of the client certificate.";
+            "sslpassword" Unchecked(&Text), Unset, Live, Env => "Passphrase of the private key, on PostgreSQL 13 or later.";
+            "sslrootcert" Unchecked(&Path), Unset, Live, Env => "CA certificate for verifying the servers' certificates.";
+            "sslcrl" Unchecked(&Path), Unset, Live, Env => "Certificate revocation list. The agent's own database sessions ignore it.";
+            "sslcrldir" Unchecked(&Path), Unset, Live, Env => "Directory of certificate revocation lists, on PostgreSQL 14 or later. The agent's own database sessions ignore it.";
+            "gssencmode" Unchecked(&Text), Unset, Live, Env => "Whether connections use GSSAPI encryption, on PostgreSQL 12 or later. The agent's own database sessions do not support GSSAPI.";
+            "channel_binding" Unchecked(&Text), Unset, Live, Env => "Whether connections use channel binding, on PostgreSQL 13 or later. The agent's own database sessions ignore it.";
+            "sslnegotiation" Unchecked(&Text), Unset, Live, Env => "How connections negotiate TLS, on PostgreSQL 17 or later: `postgres` or `direct`.";
         },
     },
     Group {
@@ -264,36 +264,36 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql", "POSTGRESQL_")],
         settings: settings! {
             "parameters" Unchecked(&Map), Unset, Live =>
-                "Parameters of `postgresql.conf`. Values that this version of PostgreSQL does not accept are corrected or left out, with a warning. Parameters that PostgreSQL reads only at its start wait for a `restart`.";
+                "Parameters that the agent writes to `postgresql.conf`. If this version of PostgreSQL does not accept a value, the agent adjusts or omits the value, and logs a warning. A parameter that PostgreSQL reads only at its start takes effect after `primacy restart`.";
             "pg_hba" TEXTS, Unset, Live =>
                 "Lines of `pg_hba.conf`. Without this setting, the agent does not change the file.";
             "pg_ident" TEXTS, Unset, Live =>
                 "Lines of `pg_ident.conf`. Without this setting, the agent does not change the file.";
             "pg_hosts" Unchecked(&TEXTS), Unset, Live =>
-                "Lines of `pg_hosts.conf`, from PostgreSQL 19 on. Without this setting, the agent does not change the file.";
+                "Lines of `pg_hosts.conf`, on PostgreSQL 19 or later. Without this setting, the agent does not change the file.";
             "pg_ctl_timeout" Seconds(0), Is("60"), Live =>
-                "Maximum time for a start of PostgreSQL, unless the command or `primary_start_timeout` sets another.";
+                "Maximum time for which the agent waits for PostgreSQL to start. It applies unless a command or `primary_start_timeout` sets another limit. After this time, the agent reports that the server is still starting.";
             "parameters_primary" Unchecked(&Map), Unset, Live =>
-                "Parameters that replace single `parameters` while the server is the primary.";
+                "Parameters that override the same entries of `parameters` while the server is the primary.";
             "parameters_replica" Unchecked(&Map), Unset, Live =>
-                "Parameters that replace single `parameters` while the server is a replica.";
+                "Parameters that override the same entries of `parameters` while the server is a replica.";
             "parameters_standby_leader" Unchecked(&Map), Unset, Live =>
-                "Parameters that replace single `parameters` while the server leads a standby cluster.";
+                "Parameters that override the same entries of `parameters` while the member is the leader of a standby cluster.";
             "pg_hba_primary" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hba` while the server is the primary.";
             "pg_hba_replica" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hba` while the server is a replica.";
-            "pg_hba_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hba` while the server leads a standby cluster.";
+            "pg_hba_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hba` while the member is the leader of a standby cluster.";
             "pg_ident_primary" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server is the primary.";
             "pg_ident_replica" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server is a replica.";
-            "pg_ident_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the server leads a standby cluster.";
+            "pg_ident_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_ident` while the member is the leader of a standby cluster.";
             "pg_hosts_primary" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server is the primary.";
             "pg_hosts_replica" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server is a replica.";
-            "pg_hosts_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the server leads a standby cluster.";
+            "pg_hosts_standby_leader" Unchecked(&TEXTS), Unset, Live => "Replaces `pg_hosts` while the member is the leader of a standby cluster.";
             "recovery_conf" Unchecked(&Map), Unset, Live =>
-                "Recovery settings of standbys, such as `restore_command`. Ignored if `parameters` contains a recovery setting.";
+                "Recovery settings of standbys, such as `restore_command`. The agent ignores this whole section if `parameters` contains any recovery setting.";
             "custom_conf" Unchecked(&Path), Unset, Live =>
-                "File that `postgresql.conf` includes in place of `postgresql.base.conf`.";
+                "File that `postgresql.conf` includes instead of `postgresql.base.conf`.";
             "config_base_name" Unchecked(&Text), Is("postgresql"), AgentRestart =>
-                "Name of `postgresql.conf` without `.conf`.";
+                "Name of PostgreSQL's main configuration file, without the ending `.conf`.";
         },
     },
     Group {
@@ -303,20 +303,20 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql.parameters", "")],
         settings: settings! {
             "wal_level" Unchecked(&AnyCase(&["replica", "logical", "hot_standby"])), Is("hot_standby"), PostgresqlRestart =>
-                "Amount of information in the WAL: logical replication needs `logical`. `hot_standby` is the old name of `replica`.";
-            "hot_standby" Unchecked(&Word(&["on"])), Is("'on'"), PostgresqlRestart => "Standbys accept connections.";
+                "Amount of information that PostgreSQL writes to the WAL. Logical replication needs `logical`. `hot_standby` is the old name of `replica`.";
+            "hot_standby" Unchecked(&Word(&["on"])), Is("'on'"), PostgresqlRestart => "Whether standbys accept connections. This parameter is always on.";
             "max_connections" Unchecked(&Number(25)), Is("100"), PostgresqlRestart =>
-                "Maximum number of connections. Raise this and the following limits on standbys first, and lower them on the primary first.";
+                "Maximum number of connections. A standby needs at least the primary's value, so restart the standbys first when you raise it, and the primary first when you lower it. The same applies to `max_wal_senders`, `max_prepared_transactions`, `max_locks_per_transaction`, and `max_worker_processes`.";
             "max_wal_senders" Unchecked(&Number(3)), Is("10"), PostgresqlRestart => "Maximum number of replication connections.";
-            "wal_keep_segments" Unchecked(&Number(1)), Is("8"), Live => "Segments of WAL that are kept for standbys, before PostgreSQL 13.";
-            "wal_keep_size" Unchecked(&Size("16MB")), Is("128MB"), Live => "WAL that is kept for standbys, from PostgreSQL 13 on.";
+            "wal_keep_segments" Unchecked(&Number(1)), Is("8"), Live => "Number of WAL segments that are kept for standbys, before PostgreSQL 13.";
+            "wal_keep_size" Unchecked(&Size("16MB")), Is("128MB"), Live => "Amount of WAL that is kept for standbys, on PostgreSQL 13 or later.";
             "max_prepared_transactions" Unchecked(&Number(0)), Is("0"), PostgresqlRestart => "Maximum number of prepared transactions.";
-            "max_locks_per_transaction" Unchecked(&Number(32)), Is("64"), PostgresqlRestart => "Size of the lock table. From PostgreSQL 19 on, the default is 128.";
-            "track_commit_timestamp" Unchecked(&Bool), Is("'off'"), PostgresqlRestart => "Records the times of commits.";
+            "max_locks_per_transaction" Unchecked(&Number(32)), Is("64"), PostgresqlRestart => "Size of the lock table, as the average number of locks per transaction. On PostgreSQL 19 or later, the default is 128.";
+            "track_commit_timestamp" Unchecked(&Bool), Is("'off'"), PostgresqlRestart => "Whether PostgreSQL records the time of each commit.";
             "max_replication_slots" Unchecked(&Number(4)), Is("10"), PostgresqlRestart => "Maximum number of replication slots.";
-            "max_worker_processes" Unchecked(&Number(2)), Is("8"), PostgresqlRestart => "Maximum number of background processes.";
+            "max_worker_processes" Unchecked(&Number(2)), Is("8"), PostgresqlRestart => "Maximum number of background worker processes.";
             "wal_log_hints" Unchecked(&Bool), Is("'on'"), PostgresqlRestart =>
-                "pg_rewind needs this or data checksums.";
+                "Whether PostgreSQL writes changes of hint bits to the WAL. pg_rewind needs either this parameter or data checksums.";
         },
     },
     Group {
@@ -326,21 +326,21 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql", "POSTGRESQL_")],
         settings: settings! {
             "bin_dir" Unchecked(&Path), Like("`$PATH`"), AgentRestart, Env =>
-                "Directory of PostgreSQL's programs. Without it and without `postgres` in `$PATH`, the agent uses `/usr/lib/postgresql/N/bin` or `/usr/pgsql-N/bin`: the version of the data, or the newest for a new cluster.";
+                "Directory of PostgreSQL's binaries. If it is not set, and `postgres` is not in `$PATH`, the agent uses `/usr/lib/postgresql/N/bin` or `/usr/pgsql-N/bin`. N is the major version of the data directory, or the newest installed version for a new cluster.";
             "database" Unchecked(&Text), Is("postgres"), AgentRestart => "Database to which the agent connects.";
-            "use_unix_socket" Unchecked(&Flag), Is("false"), Live => "The agent connects through the Unix socket.";
-            "use_unix_socket_repl" Unchecked(&Flag), Is("false"), Live => "Local replication connections use the Unix socket.";
-            "krbsrvname" Unchecked(&Text), Unset, Live => "Kerberos service name of the servers.";
+            "use_unix_socket" Unchecked(&Flag), Is("false"), Live => "Whether the agent connects to its own PostgreSQL server through the Unix socket.";
+            "use_unix_socket_repl" Unchecked(&Flag), Is("false"), Live => "Whether the agent's replication connections to its own server use the Unix socket.";
+            "krbsrvname" Unchecked(&Text), Unset, Live => "Kerberos service name of the PostgreSQL servers.";
             "callbacks.on_start" Unchecked(&Command), Unset, Live =>
-                "Command that runs after PostgreSQL has started, with the arguments `ACTION ROLE SCOPE`. The agent does not wait for it.";
-            "callbacks.on_stop" Unchecked(&Command), Unset, Live => "Command that runs after a stop, like `on_start`.";
-            "callbacks.on_restart" Unchecked(&Command), Unset, Live => "Command that runs after a restart, like `on_start`.";
-            "callbacks.on_reload" Unchecked(&Command), Unset, Live => "Command that runs after a reload, like `on_start`.";
-            "callbacks.on_role_change" Unchecked(&Command), Unset, Live => "Command that runs after a promotion or demotion, like `on_start`.";
+                "Command that the agent runs after PostgreSQL has started. It gets the arguments `ACTION ROLE SCOPE`, and the agent does not wait for it to finish.";
+            "callbacks.on_stop" Unchecked(&Command), Unset, Live => "Command that the agent runs after PostgreSQL has stopped, in the same way as `on_start`.";
+            "callbacks.on_restart" Unchecked(&Command), Unset, Live => "Command that the agent runs after PostgreSQL has restarted, in the same way as `on_start`.";
+            "callbacks.on_reload" Unchecked(&Command), Unset, Live => "Command that the agent runs after a reload, in the same way as `on_start`.";
+            "callbacks.on_role_change" Unchecked(&Command), Unset, Live => "Command that the agent runs after a promotion or demotion, in the same way as `on_start`.";
             "pre_promote" Unchecked(&Command), Unset, Live =>
-                "Command that runs before a promotion. If it fails, the member is not promoted and releases the leader key.";
+                "Command that the agent runs before it promotes PostgreSQL. If the command fails, the member is not promoted, and releases the leader lock.";
             "before_stop" Unchecked(&Command), Unset, Live =>
-                "Command that runs before each stop of PostgreSQL, which waits for it.";
+                "Command that the agent runs before it stops PostgreSQL. The shutdown waits until the command has finished.";
         },
     },
     Group {
@@ -350,13 +350,13 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql", "POSTGRESQL_")],
         settings: settings! {
             "bin_dirs" Unchecked(&Map), Like("`bin_dir` with the other major version in it"), Live =>
-                "Directory of PostgreSQL's programs for each major version, such as `{18: /usr/pgsql-18/bin}`. The agent uses it for `primacy upgrade`, and if `bin_dir` does not match the data.";
+                "Directory of PostgreSQL's binaries for each major version, such as `{18: /usr/pgsql-18/bin}`. The agent uses it for `primacy upgrade`, and whenever the version in `bin_dir` does not match the data directory.";
             "after_upgrade" Unchecked(&Command), Like("with `backup.daily`, pgBackRest's `stanza-upgrade`"), Live =>
-                "Command that runs on the leader after `primacy upgrade`, with the arguments `OLD NEW SCOPE`, for example to prepare the archive. It is repeated until it succeeds.";
+                "Command that the leader's agent runs after `primacy upgrade`, for example to prepare the WAL archive. It gets the arguments `OLD NEW SCOPE`, which are the two major versions and the cluster's name. The agent repeats the command until it succeeds.";
         },
     },
     Group {
-        title: "PostgreSQL: other names of its programs",
+        title: "PostgreSQL: custom names of binaries",
         layer: Both,
         origin: Patroni,
         sections: &[("postgresql.bin_name", "POSTGRESQL_BIN_")],
@@ -377,23 +377,23 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql", "POSTGRESQL_")],
         settings: settings! {
             "create_replica_methods" Unchecked(&TEXTS), Like("`[basebackup]`"), Live =>
-                "Methods to create a replica. They are tried in this order until one succeeds.";
+                "Methods for cloning a replica. The agent tries them in this order until one succeeds.";
             "create_replica_method" OldName("postgresql.create_replica_methods"), Unset, Live => "";
             "basebackup" Unchecked(&Options), Unset, Live =>
                 "Options of pg_basebackup, such as `[{max-rate: 100M}, {checkpoint: fast}]`.";
             "METHOD.command" Unchecked(&Command), Like("the name of the method"), Live =>
-                "Command of another method. All further keys of the method are passed to it as `--KEY=VALUE`.";
+                "Command of a custom clone method, whose name you put in place of `METHOD`. The agent passes all further keys of the method to the command as `--KEY=VALUE`.";
             "METHOD.no_params" Unchecked(&Flag), Is("false"), Live =>
-                "The command does not get the options `--scope`, `--role`, `--datadir`, and `--connstring`.";
-            "METHOD.no_leader" Unchecked(&Flag), Is("false"), Live => "The method also works if no member runs.";
-            "METHOD.keep_data" Unchecked(&Flag), Is("false"), Live => "The agent does not empty the data directory before.";
+                "With `true`, the agent does not pass the options `--scope`, `--role`, `--datadir`, and `--connstring` to the command.";
+            "METHOD.no_leader" Unchecked(&Flag), Is("false"), Live => "With `true`, the agent also uses this method when there is no running member to clone, for example because the method restores a backup.";
+            "METHOD.keep_data" Unchecked(&Flag), Is("false"), Live => "With `true`, the agent does not empty the data directory before it runs the command.";
             "use_pg_rewind" Flag, Is("false"), Live =>
-                "A former primary whose WAL has diverged is repaired with pg_rewind.";
+                "Whether the agent uses pg_rewind to let a member rejoin the cluster after its WAL has diverged from the leader's. This usually concerns a former primary.";
             "rewind" Unchecked(&Options), Unset, Live => "Options of pg_rewind.";
             "remove_data_directory_on_rewind_failure" Unchecked(&Flag), Is("false"), Live =>
-                "If pg_rewind fails, the agent deletes the data and creates a new copy. Otherwise the member waits for `reinit`.";
+                "Whether the agent deletes the data directory and clones the member again if pg_rewind fails. `remove_data_directory_on_diverged_timelines` has this effect too. If both are off, the member waits until you run `primacy reinit`.";
             "remove_data_directory_on_diverged_timelines" Unchecked(&Flag), Is("false"), Live =>
-                "If the WAL has diverged and pg_rewind cannot be used, the agent deletes the data and creates a new copy. Otherwise the member waits for `reinit`.";
+                "Whether the agent deletes the data directory and clones the member again if its WAL has diverged and pg_rewind cannot be used or fails. With `false`, a member that cannot use pg_rewind waits until you run `primacy reinit`.";
         },
     },
     Group {
@@ -403,11 +403,11 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("postgresql.salvage", "")],
         settings: settings! {
             "keep" Unchecked(&Duration), Is("30d"), Live =>
-                "Time after which the agent removes the WAL and the rows that it saved before a repair. With 0, it never removes them.";
+                "Time for which the agent keeps the saved WAL and rows of lost commits. The agent saves them before it rewinds or reinitializes a member that has diverged from the leader. With 0, the agent never removes them.";
             "max_size" Unchecked(&Size("0")), Is("1GB"), Live =>
-                "Maximum size of the WAL and the rows of one divergence. They never take more than half of the free space. With 0, the commits are only counted.";
+                "Maximum size of the WAL and rows that the agent saves for one divergence. They never take more than half of the free disk space. With 0, the agent only counts the lost commits.";
             "timeout" Unchecked(&Duration), Is("60s"), Live =>
-                "Maximum time for counting and saving, from 1 s to a day. The repair begins then, and the report names what is missing.";
+                "Maximum time that the agent spends on counting and saving lost commits, from 1 s to one day. After this time, the rewind or reinitialization begins, and the report names what was not saved.";
         },
     },
     Group {
@@ -417,21 +417,21 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("bootstrap", "")],
         settings: settings! {
             "dcs" Unchecked(&Map), Required, Live =>
-                "The first cluster-wide configuration. After the cluster has been created, only `edit-config` and the REST API change it. A member without the section `bootstrap` does not create clusters.";
+                "Initial dynamic configuration of the cluster. It is used only when the cluster is created, so make later changes with `primacy edit-config` or the REST API. A member without the section `bootstrap` never creates a cluster.";
             "initdb" Options, Unset, Live => "Options of initdb, such as `[data-checksums, {encoding: UTF8}]`.";
-            "method" Text, Is("initdb"), Live => "Name of the method that creates the data, in place of initdb.";
+            "method" Text, Is("initdb"), Live => "Method that creates the cluster's first data directory. To use your own command instead of initdb, give the name of a custom method.";
             "METHOD.command" Unchecked(&Command), Unset, Live =>
-                "Command of the method. Further keys of the method are passed to it as `--KEY=VALUE`.";
+                "Command of the custom method, whose name you put in place of `METHOD`. The agent passes all further keys of the method to the command as `--KEY=VALUE`.";
             "METHOD.no_params" Unchecked(&Flag), Is("false"), Live =>
-                "The command does not get the options `--scope` and `--datadir`.";
+                "With `true`, the agent does not pass the options `--scope` and `--datadir` to the command.";
             "METHOD.keep_existing_recovery_conf" Unchecked(&Flag), Is("false"), Live =>
-                "The recovery settings that the command writes are kept.";
-            "METHOD.recovery_conf" Unchecked(&Map), Unset, Live => "Recovery settings for the first start.";
+                "With `true`, the agent keeps the recovery settings that the command has written.";
+            "METHOD.recovery_conf" Unchecked(&Map), Unset, Live => "Recovery settings for the first start of PostgreSQL after the command has finished.";
             "post_bootstrap" Unchecked(&Command), Unset, Live =>
-                "Command that runs on the new primary, with a connection string as argument. If it fails, so does the creation.";
+                "Command that the agent runs on the primary of a new cluster, with a connection string as its argument. If the command fails, the creation of the cluster fails too.";
             "post_init" OldName("bootstrap.post_bootstrap"), Unset, Live => "";
             "pg_hba" Unchecked(&TEXTS), Unset, Live =>
-                "Lines that are added to `pg_hba.conf` if `postgresql.pg_hba` is not set.";
+                "Lines that the agent adds to the new cluster's `pg_hba.conf` if `postgresql.pg_hba` is not set.";
         },
     },
     Group {
@@ -441,35 +441,35 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("restapi", "RESTAPI_")],
         settings: settings! {
             "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("a slow client does not delay others") =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "listen" Listen, Required, Live, Env =>
-                "Address and port of the REST API, such as `0.0.0.0:8008`.";
+                "Address and port on which the REST API listens, such as `0.0.0.0:8008`.";
             "connect_address" PublicAddress, Required, Live, Env =>
-                "Address at which members and operators reach the REST API.";
+                "Address at which other members and operators reach this member's REST API.";
             "authentication.username" Text, Unset, Live, Env =>
-                "User name that requests with side effects need. Set it together with the password.";
+                "User name that a client must send with requests that change something, such as a switchover. Set it together with the password.";
             "authentication.password" Text, Unset, Live, Env => "Password of this user.";
-            "certfile" Path, Unset, Live, Env => "Certificate. If it is set, the REST API uses HTTPS.";
-            "keyfile" Path, Unset, Live, Env => "Key of the certificate, if `certfile` does not contain it.";
-            "keyfile_password" Text, Unset, Live, Env => "Passphrase of the key.";
-            "cafile" Path, Unset, Live, Env => "Authority of client certificates.";
-            "ciphers" Text, Unset, Live, Env => "Permitted ciphers, as a list for OpenSSL.";
+            "certfile" Path, Unset, Live, Env => "Server certificate of the REST API. If it is set, the REST API uses HTTPS.";
+            "keyfile" Path, Unset, Live, Env => "Private key of the certificate, if `certfile` does not contain it.";
+            "keyfile_password" Text, Unset, Live, Env => "Passphrase of the private key.";
+            "cafile" Path, Unset, Live, Env => "CA certificate for verifying client certificates.";
+            "ciphers" Text, Unset, Live, Env => "Allowed cipher suites, as a list in OpenSSL's format.";
             "verify_client" Word(&["none", "optional", "required"]), Is("none"), Live, Env =>
-                "Which requests need a client certificate: none, those with side effects (`optional`), or all (`required`).";
+                "Which requests need a client certificate (mutual TLS). With `required`, all requests need one. With `optional`, only requests that change something need one. With `none`, no request does.";
             "allowlist" TEXTS, Like("all addresses"), Live, Env =>
-                "Hosts, addresses, and networks that may send requests with side effects.";
+                "Hosts, addresses, and networks that may send requests that change something.";
             "allowlist_include_members" Bool, Is("false"), Live, Env =>
-                "The members of the cluster may send such requests, too.";
-            "http_extra_headers" Map, Unset, Live, Env => "Additional headers of all responses.";
-            "https_extra_headers" Map, Unset, Live, Env => "Additional headers of responses over HTTPS.";
+                "Whether the members of the cluster may send requests that change something, in addition to the hosts in `allowlist`.";
+            "http_extra_headers" Map, Unset, Live, Env => "HTTP headers that the agent adds to all responses.";
+            "https_extra_headers" Map, Unset, Live, Env => "HTTP headers that the agent adds to responses over HTTPS.";
             "handshake_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "request_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "request_queue_size" IntegerIn(0, 4096), Is("128"), AgentRestart, Env =>
-                "Number of connections that may wait to be accepted. Bursts of health checks from load balancers need more than Patroni's 5.";
+                "Number of connections that may wait to be accepted. The default is higher than Patroni's 5, because load balancers send their health checks in bursts.";
             "server_tokens" AnyCase(&["minimal", "productonly", "original"]), Is("original"), Live, Env =>
-                "Content of the header `Server`: name and version, the name only, or the default of the HTTP server.";
+                "Content of the HTTP header `Server`. `original` sends `Primacy/VERSION`, `minimal` sends `Patroni/VERSION`, and `productonly` sends `Patroni`.";
         },
     },
     Group {
@@ -479,9 +479,9 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("restapi", "RESTAPI_")],
         settings: settings! {
             "router_cafile" Path, Unset, Live, Env =>
-                "Authority of the routers' certificates, which permit only reading and `POST /routing`. It needs `cafile` and `verify_client`, and `cafile` must not have signed it.";
+                "CA certificate for verifying the client certificates of routers. Such a client certificate allows only read requests and `POST /routing`. This setting needs `cafile` and `verify_client`, and the routers' CA certificate must not be signed by the CA in `cafile`.";
             "router_password" Text, Unset, Live, Env =>
-                "Password of the user `router`, which permits only reading and `POST /routing`.";
+                "Password of the REST API's user `router`. This user may send only read requests and `POST /routing`.";
         },
     },
     Group {
@@ -490,13 +490,13 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("ctl", "CTL_")],
         settings: settings! {
-            "insecure" Bool, Is("false"), Live, Env => "Commands do not check the members' certificates.";
-            "cacert" Path, Like("`restapi.cafile`"), Live, Env => "Authority of the members' certificates.";
-            "certfile" Path, Unset, Live, Env => "Client certificate of commands and agents.";
-            "keyfile" Path, Unset, Live, Env => "Key of the certificate, if `certfile` does not contain it.";
-            "keyfile_password" Text, Unset, Live, Env => "Passphrase of the key.";
+            "insecure" Bool, Is("false"), Live, Env => "With `true`, commands do not verify the certificates of the members' REST APIs.";
+            "cacert" Path, Like("`restapi.cafile`"), Live, Env => "CA certificate for verifying the certificates of the members' REST APIs.";
+            "certfile" Path, Unset, Live, Env => "Client certificate that commands and agents present to a REST API.";
+            "keyfile" Path, Unset, Live, Env => "Private key of the certificate, if `certfile` does not contain it.";
+            "keyfile_password" Text, Unset, Live, Env => "Passphrase of the private key.";
             "authentication.username" Unchecked(&Text), Like("`restapi.authentication`"), Live, Env =>
-                "User name for requests with side effects.";
+                "User name that is sent with requests that change something.";
             "authentication.password" Unchecked(&Text), Like("`restapi.authentication`"), Live, Env => "Password of this user.";
         },
     },
@@ -507,7 +507,7 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("ctl", "CTL_")],
         settings: settings! {
             "strict_exit_codes" Bool, Is("false"), Live, Env =>
-                "A command of `primacy` exits with 0 only if the requested state holds, as with `--strict-exit-codes`. `patronictl` ignores this setting.";
+                "With `true`, a `primacy` command exits with 0 only if the requested state has been reached. The option `--strict-exit-codes` has the same effect. `patronictl` ignores this setting.";
         },
     },
     Group {
@@ -516,24 +516,24 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("log", "LOG_")],
         settings: settings! {
-            "type" Word(&["plain", "json"]), Is("plain"), Live, Env => "Text, or one JSON object per line.";
+            "type" Word(&["plain", "json"]), Is("plain"), Live, Env => "Whether the agent logs plain text, or one JSON object per line.";
             "level" Word(&["DEBUG", "INFO", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL"]), Is("INFO"), Live, Env =>
-                "Least important messages that are logged.";
+                "Lowest severity that the agent logs.";
             "traceback_level" AnyCase(&["DEBUG", "ERROR"]), Is("ERROR"), Live, Env =>
-                "Accepted for compatibility: an error is one line with all its causes at either level.";
+                "Accepted for compatibility with Patroni. With either value, the agent logs an error as one line that contains all its causes.";
             "format" LogFormat, Is("'%(asctime)s %(levelname)s: %(message)s'"), Live, Env =>
-                "Format of a line, with the names of Python's log attributes. For `type: json`, a list such as `[asctime, {levelname: level}, message]`.";
-            "dateformat" Text, Unset, Live, Env => "Format of the time, as for `strftime`.";
-            "static_fields" Map, Unset, Live, Env => "Additional fields of each JSON line.";
+                "Format of a log line, written with the names of Python's log attributes. With `type: json`, give a list such as `[asctime, {levelname: level}, message]`.";
+            "dateformat" Text, Unset, Live, Env => "Format of the timestamp, as for `strftime`.";
+            "static_fields" Map, Unset, Live, Env => "Fields that the agent adds to each JSON line.";
             "max_queue_size" Integer, Is("1000"), Live, Env =>
-                "Maximum number of lines that wait for the disk. Further lines are lost and counted.";
-            "dir" Path, Like("standard error"), Live, Env => "Existing directory of `patroni.log`.";
-            "file_num" Integer, Is("4"), Live, Env => "Number of old log files that are kept.";
-            "file_size" Integer, Is("25000000"), Live, Env => "Size in bytes at which a new log file begins.";
+                "Maximum number of log lines that may wait to be written. The agent drops further lines, and counts them.";
+            "dir" Path, Like("standard error"), Live, Env => "Directory in which the agent writes `patroni.log`. The directory must already exist.";
+            "file_num" Integer, Is("4"), Live, Env => "Number of rotated log files that the agent keeps.";
+            "file_size" Integer, Is("25000000"), Live, Env => "Size in bytes at which the agent rotates the log file.";
             "mode" IntegerIn(0, 511), Like("`0666` less the umask"), Live, Env => "Permissions of the log file, such as `0640`.";
-            "loggers" Map, Unset, Live, Env => "Levels of single loggers, such as `{patroni.postgresql: WARNING}`.";
+            "loggers" Map, Unset, Live, Env => "Log levels of individual loggers, such as `{patroni.postgresql: WARNING}`.";
             "deduplicate_heartbeat_logs" Bool, Is("false"), Live, Env =>
-                "Repeated lines of passes without an action are left out.";
+                "With `true`, the agent omits repetitions of the line that the HA loop logs when it takes no action.";
         },
     },
     Group {
@@ -543,11 +543,11 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("watchdog", "")],
         settings: settings! {
             "mode" WatchdogMode, Is("automatic"), Live =>
-                "`automatic` uses the device if it works. With `required`, a member without a working device does not lead.";
-            "device" Path, Is("/dev/watchdog"), Live => "Device file. The agent's user must be able to write to it.";
+                "Whether the agent uses a watchdog device, which resets the host if the leader's agent hangs. With `automatic`, the agent uses the device if it works. With `required`, a member without a working device cannot be the leader.";
+            "device" Path, Is("/dev/watchdog"), Live => "Device file of the watchdog. The agent's user must be able to write to it.";
             "safety_margin" IntegerIn(-1, i64::MAX), Is("5"), Live =>
-                "The device resets the host this many seconds before the leader key expires. With -1, it does so after half of `ttl`.";
-            "driver" Unchecked(&Word(&["default", "testing"])), Is("default"), Live => "`testing` is for test programs.";
+                "Number of seconds before the leader key expires at which the device resets the host. With -1, the device resets the host after half of `ttl`.";
+            "driver" Unchecked(&Word(&["default", "testing"])), Is("default"), Live => "Driver of the watchdog device. `testing` is only for automated tests.";
         },
     },
     Group {
@@ -557,20 +557,20 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("fencing", "")],
         settings: settings! {
             "mode" Unchecked(&AnyCase(&["automatic", "required", "off"])), Is("automatic"), AgentRestart =>
-                "The fence is a process that kills PostgreSQL if the agent cannot do so before the leader key expires. With `required`, a member without a fence does not lead.";
+                "Whether the agent uses the fence, a separate process that prevents split brain. The fence kills PostgreSQL before the leader key expires if the agent cannot do so, for example because the agent hangs. With `required`, a member without a working fence cannot be the leader.";
             "safety_margin" Unchecked(&Positive), Is("0.25"), AgentRestart =>
-                "Time before the leader key expires at which the fence acts. The agent itself acts 0.5 s before. More than `ttl - loop_wait - retry_timeout` is lowered to that.";
+                "Time before the leader key expires at which the fence kills PostgreSQL. A working agent kills PostgreSQL itself 0.5 s before the key expires. The agent lowers this setting to at most `ttl - loop_wait - retry_timeout`, and to at most a quarter of `leader_ttl` if that is set.";
         },
     },
     Group {
-        title: "Journal",
+        title: "Decision journal",
         layer: Member,
         origin: Primacy,
         sections: &[("journal", "")],
         settings: settings! {
             "directory" Unchecked(&Path), Like("the directory that contains `postgresql.data_dir`"), AgentRestart =>
-                "Directory of the journal, which `primacy why` reads.";
-            "size" Unchecked(&Size("64kB")), Is("8MB"), AgentRestart => "Maximum size of the journal.";
+                "Directory of the decision journal, the record of the agent's decisions that `primacy why` shows.";
+            "size" Unchecked(&Size("64kB")), Is("8MB"), AgentRestart => "Maximum size of the decision journal.";
         },
     },
     Group {
@@ -580,9 +580,9 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("notify", "")],
         settings: settings! {
             "command" Unchecked(&Text), Unset, Live =>
-                "Shell command that sends a notification about a change of leader or a problem. It gets the message on its standard input, and must exit with 0 within 20 s. Set it on every member. It may contain a secret, because the agent never logs or publishes it.";
+                "Shell command that sends a notification about a change of leader or a problem. The command gets the message on its standard input, and must exit with 0 within 20 s. Set it on every member. The command may contain a secret, because the agent never logs or publishes it.";
             "format" Unchecked(&Word(&["text", "json"])), Is("text"), Live =>
-                "Form of the message: lines of text, or a JSON object that has these lines in its field `text`.";
+                "Format of the message: lines of text, or a JSON object that has these lines in its field `text`.";
         },
     },
     Group {
@@ -592,27 +592,27 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("router", "ROUTER_")],
         settings: settings! {
             "members" Unchecked(&TEXTS), Like("`restapi.connect_address`"), RouterRestart, Env =>
-                "REST addresses of some members, as `host:port` or as URLs. The router learns the other members from them. An address uses HTTPS if `restapi.certfile`, `restapi.cafile`, or `ctl.cacert` is set.";
-            "listen" Unchecked(&Listen), Is("'*:5000'"), RouterRestart, Env => "Address for sessions on the primary.";
-            "read_listen" Unchecked(&Listen), Is("'*:5001'"), RouterRestart, Env => "Address for sessions on the replicas.";
-            "http_listen" Unchecked(&Listen), Is("'*:8009'"), RouterRestart, Env => "Address of `/health`, `/readiness`, and `/metrics`.";
+                "Addresses of the REST APIs of some members, as `host:port` or as URLs. The router discovers the other members through them. It uses HTTPS for a `host:port` address if `restapi.certfile`, `restapi.cafile`, or `ctl.cacert` is set.";
+            "listen" Unchecked(&Listen), Is("'*:5000'"), RouterRestart, Env => "Address and port on which the router accepts sessions for the primary.";
+            "read_listen" Unchecked(&Listen), Is("'*:5001'"), RouterRestart, Env => "Address and port on which the router accepts sessions for the replicas.";
+            "http_listen" Unchecked(&Listen), Is("'*:8009'"), RouterRestart, Env => "Address and port on which the router serves `/health`, `/readiness`, and `/metrics`.";
             "certfile" Unchecked(&Path), Like("a self-signed certificate"), RouterRestart, Env =>
-                "Certificate for clients. The router offers TLS if PostgreSQL does, and reads the file again on SIGHUP.";
-            "keyfile" Unchecked(&Path), Unset, RouterRestart, Env => "Key of the certificate, if it is not in `certfile`.";
+                "Certificate that the router presents to clients. The router offers TLS if PostgreSQL does, and reads the file again on SIGHUP.";
+            "keyfile" Unchecked(&Path), Unset, RouterRestart, Env => "Private key of the certificate, if `certfile` does not contain it.";
             "max_lag" Unchecked(&Positive), Is("5"), RouterRestart, Env =>
-                "A replica that is further behind leaves the read port. It returns when its lag is below half of this time.";
+                "Replication lag above which the router stops using a replica for `read_listen`. The router uses the replica again when its lag is below half of this time.";
             "hold_timeout" Unchecked(&Positive), Is("60"), RouterRestart, Env =>
-                "Maximum time for which a client waits for a server before it gets an error.";
+                "Maximum time for which the router lets a client wait for a server, for example during a failover. After this time, the client gets an error.";
             "members_file" Unchecked(&Path), Like("`members.json` in systemd's `StateDirectory`"), RouterRestart, Env =>
-                "File in which the router remembers the members, so that it can start after those in `members` were replaced.";
+                "File in which the router saves the members that it has discovered. With this file, the router can start even after all hosts in `members` have been replaced.";
             "confirm_commits" Unchecked(&Bool), Is("true"), RouterRestart, Env =>
-                "A commit succeeds only when a synchronous standby has it, even if the client cancels it.";
+                "Whether the router reports a commit as successful only after a synchronous standby has it, even if the client cancels the commit. PostgreSQL alone would report success for a commit that is cancelled while it waits for a standby.";
             "lost_transaction" Unchecked(&AnyCase(&["close", "error"])), Is("close"), RouterRestart, Env =>
-                "What happens to a transaction whose server is lost. `close` ends its session with `57P01`. `error` answers `40001`, and keeps the session.";
+                "What the router does with an open transaction when its server fails. With `close`, the router ends the session with SQLSTATE `57P01`. With `error`, the transaction fails with SQLSTATE `40001`, and the session stays open.";
             "commit_outcome" Unchecked(&Bool), Is("false"), RouterRestart, Env =>
-                "After a failover in synchronous mode, a client learns whether its `COMMIT` has happened. It costs one more round trip per transaction, and implies `lost_transaction: error`.";
+                "Whether the router finds out if a `COMMIT` that a failover interrupted has succeeded, and tells the client. This needs synchronous mode, costs one more round trip per transaction, and implies `lost_transaction: error`.";
             "proxy_from" Unchecked(&TEXTS), Unset, RouterRestart, Env =>
-                "Addresses and networks of load balancers. Their connections must begin with the PROXY protocol, version 2.";
+                "Addresses and networks of the load balancers in front of the router. Connections from these addresses must begin with a header of the PROXY protocol, version 2.";
         },
     },
     Group {
@@ -622,25 +622,25 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("backup", "")],
         settings: settings! {
             "daily" Unchecked(&Text), Unset, Live =>
-                "Time of the daily backup in UTC, such as `'03:00'`. `primacy backup enable` sets it. While it is set, the agents watch the repository.";
+                "Time of the daily backup in UTC, such as `'03:00'`. `primacy backup enable` sets it. While it is set, the agents monitor the backup repository.";
             "verify" Unchecked(&Text), Unset, Live =>
-                "Day of the weekly restore test, such as `sunday`. It follows that day's backup. `primacy backup enable --verify` sets it.";
+                "Day of the weekly restore test, such as `sunday`. The test runs after that day's backup. `primacy backup enable --verify` sets this value.";
             "results" Unchecked(&Map), Unset, Live =>
-                "The last restore test, the last failures, and the known damage in the repository. `primacy backup` and `primacy restore` write it.";
+                "Record of the last restore test, the last failures, and any known corruption in the backup repository. `primacy backup` and `primacy restore` write this value.";
             "restored_at" Unchecked(&Integer), Unset, Live =>
-                "Unix time of the last `primacy restore --replace`, which sets it. Routers close the sessions from before.";
+                "Unix time of the last `primacy restore --replace`. That command sets this value, so that routers close the sessions that began before the restore.";
             "discarded_timeline" Unchecked(&Integer), Unset, Live =>
-                "`primacy restore --replace` sets it while it runs. In the pause, standbys on this timeline or an earlier one serve no reads.";
+                "Timeline that a running `primacy restore --replace` is discarding. That command sets this value. While the cluster is in maintenance mode, standbys on this timeline or an earlier one serve no reads.";
         },
     },
     Group {
-        title: "Draining of routers",
+        title: "Draining routers",
         layer: Cluster,
         origin: Primacy,
         sections: &[("", "")],
         settings: settings! {
             "drain_timeout" Unchecked(&PositiveOrZero), Is("10"), Live =>
-                "Maximum time for which a planned stop of PostgreSQL waits for long transactions of routers. With 0, routers are not drained.";
+                "Maximum time for which a planned stop of PostgreSQL waits for open transactions that run through routers. This wait is called draining. With 0, the agent stops PostgreSQL without draining the routers.";
         },
     },
     Group {
@@ -650,14 +650,14 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("console", "CONSOLE_")],
         settings: settings! {
             "listen" Unchecked(&Listen), Is("127.0.0.1:8010"), ConsoleRestart, Env =>
-                "Address of `primacy console`. One that other hosts can reach needs `authentication`, and `certfile` or `proxy_tls`.";
+                "Address and port on which `primacy console` listens. If other hosts can reach this address, you must also set `authentication`, and either `certfile` or `proxy_tls`.";
             "url" Unchecked(&Text), Unset, ConsoleRestart, Env =>
-                "Address that browsers use, such as `https://db.example.com/console/`. Without it, the console accepts only `localhost` and IP addresses as its name.";
+                "URL at which browsers open the console, such as `https://db.example.com/console/`. Without it, the console accepts only requests that are addressed to `localhost` or to an IP address.";
             "authentication.username" Unchecked(&Text), Unset, ConsoleRestart, Env =>
-                "User name that every request needs. The login replaces the token that the console prints at its start.";
+                "User name that every request to the console needs. If you set it, this login replaces the token that the console prints at its start.";
             "authentication.password" Unchecked(&Text), Unset, ConsoleRestart, Env => "Password of this user.";
-            "certfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Certificate. If it is set, the console uses HTTPS.";
-            "keyfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Key of the certificate, if it is not in `certfile`.";
+            "certfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Server certificate of the console. If it is set, the console uses HTTPS.";
+            "keyfile" Unchecked(&Path), Unset, ConsoleRestart, Env => "Private key of the certificate, if `certfile` does not contain it.";
             "proxy_tls" Unchecked(&Bool), Is("false"), ConsoleRestart, Env =>
                 "Whether a proxy in front of the console provides HTTPS.";
         },
@@ -669,23 +669,23 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("etcd3", "ETCD3_"), ("etcd", "ETCD_")],
         settings: settings! {
             "host" Reachable, OneOf, AgentRestart, Env =>
-                "Address of one etcd server. The agent asks it for the others. `etcd3` uses the current API of etcd, and `etcd` uses version 2.";
-            "hosts" ReachableList, OneOf, AgentRestart, Env => "Addresses of several etcd servers. A reload already adds new servers of the same etcd cluster, except with `use_proxies`.";
-            "srv" Text, OneOf, AgentRestart, Env => "Domain whose SRV records name the servers.";
+                "Address of one etcd server, through which the agent discovers the other servers. The section `etcd3` uses etcd's current API, and the section `etcd` uses version 2.";
+            "hosts" ReachableList, OneOf, AgentRestart, Env => "Addresses of several etcd servers. To add servers of the same etcd cluster, a reload is enough, unless `use_proxies` is set.";
+            "srv" Text, OneOf, AgentRestart, Env => "Domain whose DNS SRV records name the etcd servers.";
             "discovery_srv" OldName("etcd3.srv"), Unset, AgentRestart => "";
             "srv_domain" OldName("etcd3.srv"), Unset, AgentRestart => "";
-            "srv_suffix" Text, OneOf, AgentRestart, Env => "Suffix of the names of the SRV records.";
-            "url" Text, OneOf, AgentRestart, Env => "URL of one server, which may contain user name and password.";
-            "proxy" Text, OneOf, AgentRestart, Env => "URL of a proxy. The agent does not look for other servers.";
+            "srv_suffix" Text, OneOf, AgentRestart, Env => "Suffix that is added to the names of the SRV records.";
+            "url" Text, OneOf, AgentRestart, Env => "URL of one etcd server. It may contain a user name and a password.";
+            "proxy" Text, OneOf, AgentRestart, Env => "URL of an etcd proxy. The agent then does not discover other servers.";
             "protocol" Text, Is("http"), AgentRestart, Env => "`http` or `https`.";
-            "username" Text, Unset, Live, EnvBesideOthers => "User of etcd.";
+            "username" Text, Unset, Live, EnvBesideOthers => "User name with which the agent logs in to etcd.";
             "password" Text, Unset, Live, EnvBesideOthers => "Password of this user.";
-            "cacert" Path, Unset, AgentRestart, Env => "Authority of the servers' certificates.";
+            "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the servers' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
-            "key" Path, Unset, AgentRestart, Env => "Key of the certificate.";
-            "port" Unchecked(&PORT), Is("2379"), AgentRestart, Env => "Port of `host` and `hosts` without a port.";
+            "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";
+            "port" Unchecked(&PORT), Is("2379"), AgentRestart, Env => "Port for the addresses in `host` and `hosts` that do not include one.";
             "use_proxies" Unchecked(&Bool), Is("false"), AgentRestart, Env =>
-                "`hosts` are proxies. The agent does not look for other servers.";
+                "Whether the addresses in `hosts` are proxies. If they are, the agent does not discover other servers.";
         },
     },
     Group {
@@ -695,23 +695,23 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("raft", "RAFT_")],
         settings: settings! {
             "self_addr" PublicAddress, Required, AgentRestart, Env =>
-                "Address and port of this member of the store. The configuration of commands does not need it.";
-            "bind_addr" Listen, Like("`raft.self_addr`"), AgentRestart, Env => "Address and port on which the member listens.";
-            "partner_addrs" AllReachable, Required, AgentRestart, Env => "Addresses of the other members.";
-            "data_dir" Path, Is("."), AgentRestart, Env => "Directory of the store's file.";
-            "password" Text, Unset, AgentRestart, Env => "Secret with which the members authenticate each other, the same on all.";
+                "Address and port at which the other members of the embedded Raft store reach this member. A configuration file that is used only for commands does not need it.";
+            "bind_addr" Listen, Like("`raft.self_addr`"), AgentRestart, Env => "Address and port on which this member of the embedded store listens.";
+            "partner_addrs" AllReachable, Required, AgentRestart, Env => "Addresses of the other members of the embedded store.";
+            "data_dir" Path, Is("."), AgentRestart, Env => "Directory in which the embedded store keeps its data file.";
+            "password" Text, Unset, AgentRestart, Env => "Secret with which the members of the embedded store authenticate each other. It must be the same on all members.";
             "append_entries_period" Positive, Is("0.1"), AgentRestart, Env =>
-                "Time between two messages of the store's leader, at least 0.001 s. Use the same times on all members.";
+                "Time between two heartbeats of the Raft leader, at least 0.001 s. The Raft leader is the member that coordinates the embedded store, and need not be the cluster's leader. Use the same values for this setting and the Raft timeouts on all members.";
             "min_timeout" Positive, Is("0.5"), AgentRestart, Env =>
-                "Shortest silence of the store's leader before an election, more than three times `append_entries_period`. If only `max_timeout` is set, it is at most 4/5 of that.";
+                "Minimum time without a message from the Raft leader before a member starts an election. It must be more than three times `append_entries_period`. If you set only `max_timeout`, the default is lowered to at most 4/5 of that value.";
             "max_timeout" Positive, Is("1.0"), AgentRestart, Env =>
-                "Longest silence of the store's leader before an election. On fast disks, an election takes up to twice this time, which must be well below `retry_timeout`. On slow disks it takes longer, and this time must be at least twice that of a write. If only `min_timeout` is set, it is at least twice that.";
+                "Maximum time without a message from the Raft leader before a member starts an election. On fast disks, an election takes up to twice this time, and that total must be well below `retry_timeout`. On slow disks, an election takes longer, and this setting must be at least twice the duration of one disk write. If you set only `min_timeout`, the default is raised to at least twice that value.";
             "connection_timeout" Positive, Is("3.5"), AgentRestart, Env =>
-                "Maximum time to open a connection, at least `max_timeout`.";
+                "Maximum time for opening a connection to another member of the embedded store. It must be at least `max_timeout`.";
             "connection_retry_time" PositiveOrZero, Unset, Never("a lost connection is opened again as soon as it is needed"), Env =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
             "leader_fallback_timeout" Positive, Unset, Never("a leader of the embedded store without a majority does not respond"), Env =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
         },
     },
     Group {
@@ -721,12 +721,12 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("raft", "RAFT_")],
         settings: settings! {
             "create" Bool, Is("true"), AgentRestart, Env =>
-                "Members without files create a store. With `false`, only `primacy init` and `primacy store recover` do, so a host that has lost its disk cannot begin a second cluster.";
-            "cacert" Path, Unset, AgentRestart, Env => "Authority of all members' certificates.";
-            "cert" Path, Unset, AgentRestart, Env => "Certificate for the host in `self_addr`.";
-            "key" Path, Unset, AgentRestart, Env => "Key of the certificate, if `cert` does not contain it.";
+                "Whether members that have no Raft data may create a new embedded store. With `false`, only `primacy init` and `primacy store recover` create one, so that a host that has lost its disk cannot start a second cluster.";
+            "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the certificates of all members of the embedded store.";
+            "cert" Path, Unset, AgentRestart, Env => "Certificate of this member, issued for the host in `self_addr`.";
+            "key" Path, Unset, AgentRestart, Env => "Private key of the certificate, if `cert` does not contain it.";
             "allow_unencrypted" Bool, Is("false"), AgentRestart, Env =>
-                "Members that do not use TLS yet may connect. Only for the time in which TLS is introduced.";
+                "Whether members that do not use TLS yet may connect. Turn it on only while you introduce TLS in a running cluster.";
         },
     },
     Group {
@@ -736,24 +736,24 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("consul", "CONSUL_")],
         settings: settings! {
             "host" Reachable, OneOf, AgentRestart, Env => "Address of the Consul agent, which should run on the same host.";
-            "url" Text, OneOf, AgentRestart, Env => "URL of the Consul agent, in place of `host`, `port`, and `scheme`.";
+            "url" Text, OneOf, AgentRestart, Env => "URL of the Consul agent. It can be used instead of `host`, `port`, and `scheme`.";
             "port" PORT, Is("8500"), AgentRestart, Env => "Port of the Consul agent.";
             "scheme" Text, Is("http"), AgentRestart, Env => "`http` or `https`.";
             "token" Text, Unset, Live, Env => "ACL token.";
-            "verify" Bool, Is("true"), AgentRestart, Env => "The certificate of Consul is checked. With a `cacert`, it always is.";
-            "cacert" Path, Unset, AgentRestart, Env => "Authority of Consul's certificate.";
+            "verify" Bool, Is("true"), AgentRestart, Env => "Whether Consul's certificate is verified. If `cacert` is set, the certificate is always verified.";
+            "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying Consul's certificate.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
-            "key" Path, Unset, AgentRestart, Env => "Key of the certificate.";
-            "dc" Text, Like("that of the Consul agent"), AgentRestart, Env => "Datacenter.";
-            "checks" TEXTS, Unset, AgentRestart, Env => "Health checks of Consul that the leader must pass.";
+            "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";
+            "dc" Text, Like("that of the Consul agent"), AgentRestart, Env => "Consul datacenter to use.";
+            "checks" TEXTS, Unset, AgentRestart, Env => "Consul health checks that are attached to the member's session. The leader must pass them to keep the leader lock.";
             "register_service" Bool, Is("false"), Live, Env =>
-                "Each member is a service named after the scope and tagged with its role. Clients connect to `primary.SCOPE.service.consul`.";
-            "service_tags" TEXTS, Unset, Live, Env => "Additional tags of the service.";
+                "Whether each member registers as a Consul service, which is named after `scope` and tagged with the member's role. Clients can then connect to `primary.SCOPE.service.consul`.";
+            "service_tags" TEXTS, Unset, Live, Env => "Additional tags of the Consul service.";
             "service_check_interval" Text, Is("5s"), Live, Env =>
-                "Time between two health checks of the service. Clients may use the old primary's address for that long.";
-            "service_check_tls_server_name" Text, Unset, Live, Env => "Host name in the certificate of the REST API.";
+                "Time between two of Consul's health checks of the service. After a change of leader, clients may get the old primary's address for that long.";
+            "service_check_tls_server_name" Text, Unset, Live, Env => "Host name that Consul's health check expects in the certificate of the REST API.";
             "consistency" Word(&["default", "consistent", "stale"]), Unset, Never("every read of Consul is consistent"), Env =>
-                "Accepted for compatibility.";
+                "Accepted for compatibility with Patroni.";
         },
     },
     Group {
@@ -763,15 +763,15 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("zookeeper", "ZOOKEEPER_")],
         settings: settings! {
             "hosts" ReachableList, Required, AgentRestart, Env =>
-                "Addresses of the servers. A path at the end, as in `zk1:2181,zk2:2181/databases`, is the existing node that contains all clusters.";
-            "use_ssl" Flag, Is("false"), AgentRestart, EnvAsText => "Connections use TLS. They need the servers' `secureClientPort`.";
-            "cacert" Path, Unset, AgentRestart, Env => "Authority of the servers' certificates.";
+                "Addresses of the ZooKeeper servers. You can add a path at the end, as in `zk1:2181,zk2:2181/databases`. The path must name an existing node, under which all clusters are then stored.";
+            "use_ssl" Flag, Is("false"), AgentRestart, EnvAsText => "Whether connections to ZooKeeper use TLS. If they do, `hosts` must name the servers' `secureClientPort`.";
+            "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the servers' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
-            "key" Path, Unset, AgentRestart, Env => "Key of the certificate.";
-            "key_password" Text, Unset, AgentRestart, Env => "Passphrase of the key.";
-            "verify" Flag, Is("true"), AgentRestart, Env => "The chain of the servers' certificates is checked. Their names are not.";
+            "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";
+            "key_password" Text, Unset, AgentRestart, Env => "Passphrase of the private key.";
+            "verify" Flag, Is("true"), AgentRestart, Env => "Whether the certificate chain of each server is verified. The host name in the certificate is never verified.";
             "set_acls" Map, Unset, AgentRestart, Env =>
-                "Permissions of nodes that are created from then on, the same on all members: `CN=client: [ALL]`, or `digest:USER:HASH: [ALL]`.";
+                "ACLs for the nodes that the agent creates, such as `CN=client: [ALL]` or `digest:USER:HASH: [ALL]`. Existing nodes keep their ACLs. Use the same value on all members.";
             "auth_data" Map, Unset, AgentRestart, Env => "Credentials, such as `digest: USER:PASSWORD`.";
         },
     },
@@ -783,15 +783,15 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "hosts" TEXTS, Required, AgentRestart, Env => "Hosts that run Exhibitor, without ports.";
             "port" PORT, Required, AgentRestart, Env => "Port of Exhibitor.";
-            "poll_interval" IntegerIn(1, i64::MAX), Is("300"), AgentRestart => "Maximum age of the list of servers in seconds.";
-            "use_ssl" Unchecked(&Flag), Is("false"), AgentRestart, EnvAsText => "Connections to ZooKeeper use TLS.";
-            "cacert" Unchecked(&Path), Unset, AgentRestart, Env => "Authority of the ZooKeeper servers' certificates.";
+            "poll_interval" IntegerIn(1, i64::MAX), Is("300"), AgentRestart => "Maximum age in seconds of the list of ZooKeeper servers that the agent has fetched from Exhibitor.";
+            "use_ssl" Unchecked(&Flag), Is("false"), AgentRestart, EnvAsText => "Whether connections to ZooKeeper use TLS.";
+            "cacert" Unchecked(&Path), Unset, AgentRestart, Env => "CA certificate for verifying the ZooKeeper servers' certificates.";
             "cert" Unchecked(&Path), Unset, AgentRestart, Env => "Client certificate for ZooKeeper.";
-            "key" Unchecked(&Path), Unset, AgentRestart, Env => "Key of the certificate.";
-            "key_password" Unchecked(&Text), Unset, AgentRestart, Env => "Passphrase of the key.";
-            "verify" Unchecked(&Flag), Is("true"), AgentRestart, Env => "The chain of the servers' certificates is checked.";
-            "set_acls" Unchecked(&Map), Unset, AgentRestart, Env => "Permissions of new nodes, as `zookeeper.set_acls`.";
-            "auth_data" Unchecked(&Map), Unset, AgentRestart, Env => "Credentials for ZooKeeper, as `zookeeper.auth_data`.";
+            "key" Unchecked(&Path), Unset, AgentRestart, Env => "Private key of the certificate.";
+            "key_password" Unchecked(&Text), Unset, AgentRestart, Env => "Passphrase of the private key.";
+            "verify" Unchecked(&Flag), Is("true"), AgentRestart, Env => "Whether the certificate chain of each ZooKeeper server is verified.";
+            "set_acls" Unchecked(&Map), Unset, AgentRestart, Env => "ACLs for the nodes that the agent creates, as in `zookeeper.set_acls`.";
+            "auth_data" Unchecked(&Map), Unset, AgentRestart, Env => "Credentials for ZooKeeper, as in `zookeeper.auth_data`.";
         },
     },
     Group {
@@ -800,26 +800,26 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("kubernetes", "KUBERNETES_")],
         settings: settings! {
-            "labels" Map, Required, AgentRestart, Env => "Labels of all pods and objects of the cluster.";
+            "labels" Map, Required, AgentRestart, Env => "Labels that identify all pods and other objects of the cluster.";
             "bypass_api_service" Flag, Is("false"), AgentRestart, Env =>
-                "The agent connects to the API servers instead of their service. It needs the permission to read the endpoints `kubernetes`.";
-            "namespace" Text, Is("default"), AgentRestart, Env => "Namespace of the objects, unless the top of the configuration has a `namespace`.";
+                "Whether the agent connects to the API servers directly instead of through their service. For that, the agent needs permission to read the Endpoints object `kubernetes`.";
+            "namespace" Text, Is("default"), AgentRestart, Env => "Kubernetes namespace of the cluster's objects. The top-level setting `namespace` overrides it.";
             "scope_label" Text, Is("cluster-name"), AgentRestart, Env => "Label that contains the name of the cluster.";
             "role_label" Text, Is("role"), AgentRestart, Env => "Label that contains the role of the pod.";
             "leader_label_value" Text, Is("primary"), AgentRestart, Env => "Value of `role_label` for the leader.";
             "follower_label_value" Text, Is("replica"), AgentRestart, Env => "Value of `role_label` for replicas.";
             "standby_leader_label_value" Text, Is("primary"), AgentRestart, Env => "Value of `role_label` for the leader of a standby cluster.";
-            "tmp_role_label" Text, Unset, AgentRestart, Env => "Another label for the role, with fixed values.";
+            "tmp_role_label" Text, Unset, AgentRestart, Env => "Name of a second label for the pod's role. Its values, such as `primary` and `replica`, do not depend on the `*_label_value` settings.";
             "use_endpoints" Flag, Is("false"), AgentRestart, Env =>
-                "The leader key is an Endpoints object, so clients of the service find the primary at once. Otherwise it is a ConfigMap.";
-            "pod_ip" IpAddress, Like("that of the pod"), AgentRestart, Env => "Address of the pod in the Endpoints object.";
-            "ports" Ports, Like("5432"), AgentRestart, Env => "Ports in the Endpoints object: `name`, `port`, and `protocol`.";
-            "cacert" Path, Like("that of the service account"), AgentRestart, Env => "Authority of the API server's certificate.";
+                "Whether the leader key is stored in an Endpoints object instead of a ConfigMap. With an Endpoints object, clients of the service reach a new primary at once.";
+            "pod_ip" IpAddress, Like("that of the pod"), AgentRestart, Env => "Address of this pod that the agent writes to the Endpoints object.";
+            "ports" Ports, Like("5432"), AgentRestart, Env => "Ports that the agent writes to the Endpoints object, each with `name`, `port`, and `protocol`.";
+            "cacert" Path, Like("that of the service account"), AgentRestart, Env => "CA certificate for verifying the API server's certificate.";
             "retriable_http_codes" Either(&[Integer, List(&Integer)]), Unset, AgentRestart, Env =>
-                "Responses after which a request is repeated, in addition to 500, 503, and 504.";
-            "bootstrap_labels" Map, Unset, AgentRestart, Env => "Labels of pods while their data is created.";
+                "HTTP status codes after which the agent retries a request, in addition to 500, 503, and 504.";
+            "bootstrap_labels" Map, Unset, AgentRestart, Env => "Labels that a pod has while its data directory is being initialized or cloned.";
             "context" Unchecked(&Text), Is("kind-kind"), AgentRestart, Env =>
-                "Context of the kubeconfig file, outside of a pod. The default is not the file's current context, which may be that of a production cluster. To use the current one, leave the value empty.";
+                "Context in the kubeconfig file that Primacy uses when it runs outside a pod. The default is not the file's current context, because that could belong to a production cluster. To use the current context, set an empty value.";
         },
     },
     Group {
@@ -828,9 +828,9 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("citus", "CITUS_")],
         settings: settings! {
-            "database" Text, Required, AgentRestart, Env => "Distributed database.";
+            "database" Text, Required, AgentRestart, Env => "Name of the database that Citus distributes.";
             "group" IntegerIn(0, i64::MAX), Required, AgentRestart, Env =>
-                "Number of the member's group, without quotes. The coordinators have 0.";
+                "Number of the member's Citus group, written without quotes. The coordinator's group has the number 0.";
         },
     },
 ];

@@ -55,11 +55,11 @@ fn settings_are_found_by_key_variable_and_ending() {
 fn an_explanation_has_the_whole_row() {
     assert_eq!(
         explain("journal.size").unwrap(),
-        "journal.size\n\nMaximum size of the journal.\n\n\
+        "journal.size\n\nMaximum size of the decision journal.\n\n\
          Type          size, at least `64kB`\n\
          Default       `8MB`\n\
          Takes effect  agent restart\n\
-         Set it in     the member's file\n\
+         Set it in     the local configuration file\n\
          Origin        Primacy; Patroni ignores it\n"
     );
 }
