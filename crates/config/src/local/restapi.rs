@@ -67,7 +67,7 @@ pub enum ServerTokens {
     Minimal,
     /// Name only.
     ProductOnly,
-    /// The HTTP server's default header.
+    /// Primacy's own name and version.
     #[default]
     Original,
 }
