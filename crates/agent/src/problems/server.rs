@@ -387,7 +387,9 @@ impl Findings<'_> {
         let fixed = observed.wal.as_ref().and_then(|wal| wal.fixed_timeline);
         // A promotion removes the signal file before recovery ends.
         let is_standby = observed.recovery_signal && !observed.restore;
-        if let Some(timeline) = fixed.filter(|_| is_standby && !status.may_have_diverged) {
+        // Without the store, the later timeline may be that of the cluster's new leader.
+        let is_foreign = !status.may_have_diverged && status.view(Instant::now()).is_some();
+        if let Some(timeline) = fixed.filter(|_| is_standby && is_foreign) {
             self.report(ProblemKind::ForeignTimeline, format!("{name} stays on timeline {timeline}, because the archive or its pg_wal has {:08X}.history of another server. If that was a test, move the files of later timelines away, then restart {name}", timeline.next().0));
         }
     }

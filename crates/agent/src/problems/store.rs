@@ -96,7 +96,12 @@ fn consequence(status: &StatusSnapshot) -> String {
         .lease_until
         .filter(|_| status.role == Role::Primary && !status.global.pause)
     {
-        None => ". No failover is possible".into(),
+        None if status.global.pause || status.global.failsafe_mode => {
+            ". No failover is possible".into()
+        }
+        None => {
+            ". No failover is possible, and a primary without the DCS stops accepting writes".into()
+        }
         Some(_) if status.global.failsafe_mode => {
             ". This primary continues while all other members respond (failsafe mode)".into()
         }
