@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_client::check::causes;
 use primacy_model::{
@@ -24,8 +25,12 @@ const START_DELAY: Duration = Duration::from_secs(30);
 const END_DELAY: Duration = Duration::from_secs(60);
 /// The same for a problem that has returned within this time after its end. It limits a flapping problem to four messages an hour.
 const RECURRING_END_DELAY: Duration = Duration::from_secs(3600);
+/// Minimum time between two messages about a critical problem that keeps returning. Each return may be a new outage.
+const CRITICAL_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A message also takes the changes that are due within this time, because one fault causes several problems, seconds apart.
 const GROUPING_MARGIN: Duration = Duration::from_secs(20);
+/// Time for which the sender's command must have failed before a second member sends too. It outlasts a short outage of the receiver.
+const STAND_IN_DELAY: SignedDuration = SignedDuration::from_secs(90);
 
 pub(super) struct Facts<'a> {
     pub(super) me: &'a MemberName,
@@ -66,7 +71,7 @@ impl Chooser {
         }
         let problems = facts.problems();
         self.track(facts, &problems);
-        if !facts.is_sender() {
+        if !facts.is_sender() && !facts.is_stand_in() {
             return None;
         }
         (self.leader_news(facts)).or_else(|| self.problem_news(facts, &problems))
@@ -140,6 +145,14 @@ impl Chooser {
                 }
             }
             Some(it) if problem.severity < it.severity => it.state,
+            Some(it)
+                if it.state == NotifiedState::Recurring
+                    && problem.severity == Severity::Critical =>
+            {
+                let age = facts.wall.duration_since(it.at).unsigned_abs();
+                let is_new = facts.now - since < age;
+                (is_new && age >= CRITICAL_REPEAT_INTERVAL).then_some(it.state)?
+            }
             Some(_) => return None,
         };
         Some(Change {
@@ -211,12 +224,34 @@ impl Facts<'_> {
         self.cluster?.leader_name()
     }
 
-    /// The leader sends if it has a command, and otherwise the first member that has one. Without the store, each member sends.
-    fn is_sender(&self) -> bool {
+    /// Returns the members that have a command, the leader first. Without the store, each member knows only itself.
+    fn senders(&self) -> Vec<&MemberName> {
         let members = self.cluster.iter().flat_map(|it| &it.members);
         let others = members.filter(|it| it.data.notified.is_some());
         let names = others.map(|it| &it.name).chain([self.me]);
-        names.min_by_key(|it| (Some(*it) != self.leader(), *it)) == Some(self.me)
+        let ranked = names.sorted_by_key(|it| (Some(*it) != self.leader(), *it));
+        ranked.dedup().collect()
+    }
+
+    fn is_sender(&self) -> bool {
+        self.senders().first() == Some(&self.me)
+    }
+
+    /// Returns whether this member sends for a sender whose command keeps failing. That sender still tries too.
+    pub(super) fn is_stand_in(&self) -> bool {
+        let (Some(cluster), [sender, next, ..]) = (self.cluster, &self.senders()[..]) else {
+            return false;
+        };
+        let problems = cluster
+            .member(sender)
+            .into_iter()
+            .flat_map(|it| &it.data.problems);
+        let mut failures = problems.filter(|it| it.is(ProblemKind::NotifyFails));
+        *next == self.me
+            && failures.any(|it| {
+                it.since
+                    .is_some_and(|since| self.wall.duration_since(since) >= STAND_IN_DELAY)
+            })
     }
 
     /// Returns the problems that `list` shows, the absent members, and the findings of the leader's regular check.

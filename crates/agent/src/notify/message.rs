@@ -32,6 +32,8 @@ pub(super) enum Event {
         id: String,
         member: String,
     },
+    /// The sender cannot read the store, so the other events are only its own view.
+    Isolated,
     Test,
 }
 
@@ -88,6 +90,10 @@ impl Event {
                 "The member {member} has not returned. The cluster no longer waits for it, because it was removed with `primacy forget`, \
                  or has been absent for member_slots_ttl [{id}]"
             )],
+            Event::Isolated => vec![
+                "This member cannot reach the DCS, and reports only its own view. Before you act, check whether the other members are working without it."
+                    .to_owned(),
+            ],
             Event::Test => vec!["This is a test of notify.command.".to_owned()],
         }
     }
@@ -103,6 +109,7 @@ impl Event {
             }
             Event::Expired { id, member } => json!({"type": "expired", "id": id, "member": member}),
             Event::Left { id, member } => json!({"type": "left", "id": id, "member": member}),
+            Event::Isolated => json!({"type": "isolated"}),
             Event::Test => json!({"type": "test"}),
         }
     }

@@ -68,17 +68,23 @@ impl Notifier {
         let (mut published, mut failing_since) = (None, None);
         loop {
             let (status, now) = (Arc::clone(&self.status.borrow()), Instant::now());
-            let due = chooser.next(&Facts {
+            let facts = Facts {
                 me: &status.name,
                 cluster: status.view(now),
                 own: &status.diagnosis.problems,
                 now,
                 wall: Timestamp::now(),
-            });
+            };
+            let due = chooser.next(&facts);
             let mut pause = INTERVAL;
             let first_attempt = failing_since.take().unwrap_or(now);
             if let Some((news, entries)) = due {
-                match self.send(news).await {
+                let result = self.send(news).await;
+                // The receiver is probably down, and a stand-in may never send the next message, which would end its problem.
+                if facts.is_stand_in() {
+                    self.courier.forget_problem();
+                }
+                match result {
                     Ok(()) => chooser.sent.merge(&entries, Timestamp::now()),
                     Err(error) if first_attempt.elapsed() < RETRY_TIMEOUT => {
                         tracing::warn!("a notification was not sent, and will be retried: {error}");
@@ -101,7 +107,11 @@ impl Notifier {
 
     async fn send(&self, news: News) -> Result<(), DeliveryError> {
         let events = match news {
-            News::Problems(events) => events,
+            News::Problems(mut events) => {
+                let is_isolated = self.status.borrow().view(Instant::now()).is_none();
+                events.extend(is_isolated.then_some(Event::Isolated));
+                events
+            }
             News::Leader { from, to } => {
                 let remote = self.remote(&self.effective().local);
                 let summary = leader_change::explain(&remote, &self.status, &to, from.at).await;

@@ -149,7 +149,6 @@ fn a_quiet_cluster_and_short_or_acknowledged_problems_send_nothing() {
         version: Version(1),
     });
     world.own[1] = vec![problem(ProblemKind::Clock, "pg2")];
-    world.own[0] = vec![problem(ProblemKind::NotifyFails, "pg1")];
     world.expect(100, &[]);
 }
 
@@ -267,6 +266,22 @@ fn a_flapping_problem_stays_open() {
 }
 
 #[test]
+fn a_critical_problem_that_keeps_returning_is_sent_again_after_five_minutes() {
+    let (mut world, start) = (World::new(), "pg1: +postgres.hang");
+    let mut hang = |seconds, pause| {
+        world.own[1] = vec![problem(ProblemKind::Hang, "pg2")];
+        let mut messages = world.run(seconds);
+        world.own[1].clear();
+        messages.extend(world.run(pause));
+        messages
+    };
+    assert_eq!(hang(60, 120), [start, "pg1: -postgres.hang"]);
+    assert_eq!(hang(60, 60), [start]);
+    assert!(hang(60, 600).is_empty());
+    assert_eq!(hang(3000, 10), [start]);
+}
+
+#[test]
 fn without_the_store_each_member_sends_and_the_end_comes_once() {
     let mut world = World::new();
     world.has_store = [false; 3];
@@ -288,6 +303,21 @@ fn another_member_sends_for_a_leader_without_a_command() {
     world.expect(5, &["pg3: pg1 to pg3"]);
     world.lead(Some("pg1"));
     world.expect(5, &["pg2: pg3 to pg1"]);
+}
+
+#[test]
+fn the_next_member_sends_for_a_leader_whose_command_keeps_failing() {
+    let mut world = World::new();
+    world.own[2] = vec![problem(ProblemKind::DiskSpace, "pg3")];
+    world.own[0] = vec![problem(ProblemKind::NotifyFails, "pg1")];
+    world.expect(2, &[]);
+    // The leader delivers nothing, and its key stays.
+    let key = world.cluster.members[0].clone();
+    world.stop(0);
+    world.cluster.members.push(key);
+    world.has_store[0] = false;
+    world.expect(80, &[]);
+    world.expect(600, &["pg2: +notify.fails +postgres.disk-space"]);
 }
 
 #[tokio::test]
