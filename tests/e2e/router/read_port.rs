@@ -259,7 +259,22 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
     for reader in &mut pinned {
         reader.check("SELECT setseed(0)", "").await?;
     }
+    // So are readers that stay in a transaction.
+    let mut lingering = connect_many(router.read_port, "app", 20).await?;
+    for reader in &mut lingering {
+        reader.query("BEGIN; SELECT 1").await?;
+    }
     let _writers = connect_many(router.port, "app", 85).await?;
+    let mut closed = 0;
+    for reader in &mut lingering {
+        closed += usize::from(
+            reader
+                .check("SELECT 1", "!idle in a transaction")
+                .await
+                .is_ok(),
+        );
+    }
+    ensure!(closed > 0, "no reader was told why it was closed");
     pinned[0]
         .check("SELECT 1", "!no connection left for writers")
         .await?;

@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
 use super::Sessions;
-use super::registry::Entry;
+use super::registry::{Entry, Phase};
 use super::releasing::Purpose;
 use super::returning::RESERVED_CONNECTIONS;
 use crate::login::Identity;
@@ -23,6 +23,9 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Minimum age of a transaction whose idle reader is closed on a full server. Drivers without autocommit stay in a transaction for good.
+const EVICTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
 const MAX_READER_LOGINS: usize = 4;
@@ -177,13 +180,19 @@ impl Sessions {
                 && let Ok(limits) = Limit::read_all(control).await
                 && !limits.is_empty()
             {
-                let purpose = Purpose::GiveWay {
-                    closes: limits.iter().any(|it| it.is_of_server() && it.free == 0),
-                };
+                let closes = limits.iter().any(|it| it.is_of_server() && it.free == 0);
                 let (entries, now) = (self.entries.lock(), Instant::now());
                 let readers = (entries.values())
                     .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
-                requests.extend(readers.map(|entry| entry.request_visit(now, purpose)));
+                for entry in readers {
+                    requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
+                    if closes
+                        && entry.phase() == Phase::InTransaction
+                        && entry.age(self.millis(now)) >= Some(EVICTION_DELAY)
+                    {
+                        entry.evicted.notify_waiters();
+                    }
+                }
             }
         }
     }

@@ -66,6 +66,8 @@ pub(super) struct Entry {
     /// The request of a sweep. `visited` announces it.
     pub(super) visit: Mutex<Option<Visit>>,
     pub(super) visited: Notify,
+    /// Closes a reader that is idle in a transaction.
+    pub(super) evicted: Notify,
 }
 
 impl Entry {
@@ -219,6 +221,7 @@ impl Sessions {
             pass: Notify::new(),
             visit: Mutex::default(),
             visited: Notify::new(),
+            evicted: Notify::new(),
         });
         entries.insert(key, entry.clone());
         entry

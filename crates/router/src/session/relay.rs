@@ -40,6 +40,8 @@ pub(super) enum Stop {
     Pass,
     /// A sweep has a request for the idle session.
     Visit(Visit),
+    /// The reader is idle in a transaction, and the primary has no connection left for writers.
+    Evicted,
     HoldTimeout,
     Cancel,
 }
@@ -66,6 +68,7 @@ impl Session {
         let mut cancel = pin!(entry.cancel.notified());
         let mut pass = pin!(entry.pass.notified());
         let mut visited = pin!(entry.visited.notified());
+        let mut evicted = pin!(entry.evicted.notified());
         let mut timer = None;
         poll_fn(|cx| {
             if new_order.as_mut().poll(cx).is_ready() {
@@ -97,6 +100,12 @@ impl Session {
                 && (pass.as_mut().poll(cx).is_ready() || entry.may_pass.load(Acquire))
             {
                 return Poll::Ready(Stop::Pass);
+            }
+            if phase == Phase::InTransaction
+                && self.port == Port::Read
+                && evicted.as_mut().poll(cx).is_ready()
+            {
+                return Poll::Ready(Stop::Evicted);
             }
             while phase == Phase::Idle && !is_holding && visited.as_mut().poll(cx).is_ready() {
                 if let Some(visit) = entry.visit.lock().take() {
