@@ -14,6 +14,8 @@ pub(super) enum Obstacle {
     SiblingLock,
     #[error("it has temporary objects")]
     TemporaryObject,
+    #[error("it may have created an unlogged table, which is empty on another server")]
+    UnloggedTable,
     #[error("it has a cursor WITH HOLD")]
     Cursor,
     #[error("it may have loaded a library")]
@@ -51,6 +53,7 @@ impl Obstacle {
             Self::TableLock => "table_lock",
             Self::SiblingLock => "sibling_lock",
             Self::TemporaryObject => "temporary_object",
+            Self::UnloggedTable => "unlogged_table",
             Self::Cursor => "cursor",
             Self::Library => "library",
             Self::Seed => "seed",

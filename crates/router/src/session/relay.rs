@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::time::Sleep;
 
 use super::link::Link;
+use super::obstacle::Obstacle;
 use super::pipe::READ_BYTES;
 use super::registry::Phase;
 use super::releasing::Visit;
@@ -304,7 +305,9 @@ impl Session {
             self.obstacle = obstacle;
             *self.entry.obstacle.lock() = obstacle.map(|it| (it, state.explain(it)));
         }
-        let holds_lock = state.may_hold_lock() || transaction_lock.is_some();
+        // A replica grants only table locks that exclude no other session, such as those of pg_dump.
+        let is_exclusive = |it| it != Obstacle::TableLock || self.port == Port::Primary;
+        let holds_lock = state.may_hold_lock() || transaction_lock.is_some_and(is_exclusive);
         if std::mem::replace(&mut self.holds_lock, holds_lock) != holds_lock {
             self.entry
                 .program

@@ -103,6 +103,10 @@ const TEXTS: &[(&str, &str)] = &[
     ("SELECT 1 INTO TEMP t", "changes"),
     ("CREATE TABLE pg_temp.t AS SELECT 1", "changes"),
     ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", "changes"),
+    ("CREATE UNLOGGED TABLE t AS SELECT 1", "unlogged_table"),
+    ("SELECT 1 INTO UNLOGGED t", "unlogged_table"),
+    ("ALTER TABLE t SET UNLOGGED", "unlogged_table"),
+    ("SELECT unlogged, 'unlogged table' FROM t", ""),
     ("SELECT dblink_connect ('x')", "dblink"),
     ("SELECT pg_backup_start('nightly')", "base_backup"),
     ("SELECT 'pg_backup_start(1)', 'query_to_xml(1)'", ""),
@@ -164,6 +168,15 @@ fn only_explicit_locks_count() {
         ("BEGIN LOCK TABLE a, b; END", true),
         ("DO $$BEGIN LOCK s.t IN SHARE MODE; END$$", true),
         ("DO $$BEGIN EXECUTE format('LOCK TABLE %I', t); END$$", true),
+        (
+            "DO $$BEGIN EXECUTE format('LOCK %I IN EXCLUSIVE MODE', t); END$$",
+            true,
+        ),
+        ("DO $$BEGIN -- once\nLOCK a, b IN SHARE MODE; END$$", true),
+        (
+            "INSERT INTO notes VALUES ('lock it'); SELECT 'share mode'",
+            false,
+        ),
         ("SELECT lock FROM t FOR UPDATE SKIP LOCKED", false),
         (
             "INSERT INTO notes VALUES ('lock'), ('Lock the door')",

@@ -240,9 +240,21 @@ fn is_known_statement(mut after: Cursor<'_>) -> bool {
         ])
 }
 
+/// Maximum distance between `LOCK` and its mode. It keeps the search of a long text linear.
+const MAX_LOCK_BYTES: usize = 256;
+
 /// Returns whether the word `lock` is a command, and not prose in a literal. In a request, the command tag shows every other form.
-fn is_lock_command(mut after: Cursor<'_>, begins_statement: bool) -> bool {
-    after.any_keyword(&["table", "only"])
+fn is_lock_command(mut after: Cursor<'_>, begins_statement: bool, is_body: bool) -> bool {
+    let statement = after
+        .rest
+        .iter()
+        .take(MAX_LOCK_BYTES)
+        .take_while(|it| **it != b';');
+    let statement = after.rest[..statement.count()].to_ascii_lowercase();
+    let modes: [&[u8]; 2] = [b"share mode", b"exclusive mode"];
+    let has = |mode: &[u8]| statement.windows(mode.len()).any(|it| it == mode);
+    is_body && modes.into_iter().any(has)
+        || after.any_keyword(&["table", "only"])
         || begins_statement
             && !after.name().is_empty()
             && (after.symbol(b";") || after.any_keyword(&["in", "nowait"]))
@@ -341,6 +353,13 @@ pub(super) fn scan(
                         .into_iter()
                         .any(|kind| after.keyword(kind));
             }
+            b"unlogged"
+                if follows("into")
+                    || follows("set")
+                    || after.any_keyword(&["table", "sequence"]) =>
+            {
+                effect.prevent(Obstacle::UnloggedTable)
+            }
             b"load"
                 if is_body
                     && matches!(
@@ -352,7 +371,7 @@ pub(super) fn scan(
             {
                 effect.prevent(Obstacle::Library)
             }
-            b"lock" if is_lock_command(Cursor::new(rest), begins_statement()) => {
+            b"lock" if is_lock_command(Cursor::new(rest), begins_statement(), is_body) => {
                 effect.transaction_lock.get_or_insert(Obstacle::TableLock);
             }
             b"setseed" if after.call() => effect.prevent(Obstacle::Seed),
