@@ -105,6 +105,10 @@ async fn a_script_stops_after_its_lost_transaction() -> Result<()> {
     cluster.scratch().account().write(&script, text)?;
     let mut psql = client(&cluster, router.port, postgresql_bin_dir()?.join("psql"));
     psql.arg("-Xf").arg(script);
+    // This is what a pooler does for psql.
+    let mut pooled = Wire::connect(router.port).await?;
+    pooled.check("SET application_name = psql", "").await?;
+    pooled.check("BEGIN; SELECT 1", "1").await?;
     let interruption = async {
         wait_true(
             direct,
@@ -120,6 +124,7 @@ async fn a_script_stops_after_its_lost_transaction() -> Result<()> {
         "{result:?}"
     );
     ensure!(sql::text(router.port, "SELECT count(*)::text FROM orders").await? == "1");
+    pooled.check("SELECT 1", "!was rolled back").await?;
     cluster.pass();
     Ok(())
 }

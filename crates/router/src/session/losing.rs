@@ -85,8 +85,10 @@ impl Session {
                 &[('H', "Run the transaction again.")],
             )),
         };
+        // A script of psql continues after an error. It may have renamed its session, and a pooler sets the name only after the login.
+        let ignores_errors = self.began_as_psql || exchange.state.parameters.is_psql();
         let may_stay = exchange.policy.replaces_transactions
-            && !(self.ignores_errors && outcome == Outcome::RolledBack);
+            && !(ignores_errors && outcome == Outcome::RolledBack);
         match (again.filter(|_| may_stay), obstacle) {
             (None, _) => Err(End::Closed {
                 reason: "transaction",

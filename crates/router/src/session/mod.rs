@@ -181,8 +181,7 @@ struct Session {
     identity: Identity,
     /// The value of `session_authorization` after the login.
     first_user: Option<Vec<u8>>,
-    /// The client is `psql`, whose scripts continue after an error, and stop only when the connection is lost.
-    ignores_errors: bool,
+    began_as_psql: bool,
     client: Socket,
     requests: Pipe,
     responses: Pipe,
@@ -234,7 +233,7 @@ impl Session {
         let restored_at = server.report.lock().restored_at;
         let (link, parameters) = Link::new(server, backend, port);
         let first_user = parameters.get(b"session_authorization").map(<[u8]>::to_vec);
-        let ignores_errors = parameters.get(b"application_name") == Some(b"psql");
+        let began_as_psql = parameters.is_psql();
         let mut tracker = Tracker::default();
         tracker.exchange.state.parameters = parameters;
         tracker.exchange.policy.confirms_commits = router.config.confirm_commits;
@@ -248,7 +247,7 @@ impl Session {
             port,
             identity,
             first_user,
-            ignores_errors,
+            began_as_psql,
             client,
             requests: Pipe::default(),
             responses,

@@ -26,6 +26,10 @@ impl Parameters {
         })
     }
 
+    pub(super) fn is_psql(&self) -> bool {
+        self.get(b"application_name") == Some(b"psql")
+    }
+
     pub(super) fn record(&mut self, body: &[u8]) {
         match self
             .bodies
