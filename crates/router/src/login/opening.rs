@@ -202,7 +202,7 @@ impl Login<'_> {
             is_local: self.client.is_local,
             origin: None,
         };
-        let (mut interval, mut full_since) = (RETRY_INTERVAL, None);
+        let (mut interval, mut full_since, mut is_last_try) = (RETRY_INTERVAL, None, false);
         loop {
             let failure = match self.hold(true, identity.attempt(router, &target)).await? {
                 Ok((backend, origin)) => {
@@ -226,16 +226,14 @@ impl Login<'_> {
                     identity.secret = secret.ok_or_else(|| Refusal::password(&identity.user))?;
                 }
                 Failure::Refused(refusal) => return Err(refusal.into()),
-                Failure::Full(refusal)
-                    if full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_TIMEOUT
-                        && !router
-                            .sessions
-                            .awaits_readers(&target.server, &identity)
-                            .await =>
-                {
-                    return Err(refusal.into());
-                }
+                Failure::Full(refusal) if is_last_try => return Err(refusal.into()),
                 Failure::Full(_) | Failure::Retry(_) | Failure::Changed(_) => {
+                    // One more try follows, because the last reader may have left since this one.
+                    is_last_try = matches!(failure, Failure::Full(_))
+                        && full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_TIMEOUT
+                        && !(router.sessions)
+                            .awaits_readers(&target.server, &identity)
+                            .await;
                     self.obstacle = Some(format!("{}: {failure}", target.server.name));
                     self.hold(true, sleep(interval)).await?;
                     interval = MAX_RETRY_INTERVAL.min(interval * 2);

@@ -126,7 +126,8 @@ impl Sessions {
             // A long queue of counts must not make the server seem silent.
             server.note_contact();
             limits.retain(|it| it.applies_to(&reader.user, &reader.database));
-            let is_used_up = |it: &&Limit| self.readers_under(it, server) >= it.free;
+            // The last free connection is left to a writer, which would lose the race with the queue.
+            let is_used_up = |it: &&Limit| self.readers_under(it, server) + 1 >= it.free;
             match limits.iter().rfind(is_used_up) {
                 None => {
                     return Ok(Ok(ReaderTurn {
@@ -138,6 +139,7 @@ impl Sessions {
                 Some(it)
                     if it.is_of_server()
                         && it.free > 0
+                        && self.readers_under(it, server) > 0
                         && server.order(Port::Read) == Order::Relay =>
                 {
                     sleep(TURN_INTERVAL).await;
