@@ -258,6 +258,13 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
     tokio::try_join!(readers[0].check("SELECT 1 FROM pg_sleep(3)", "1"), write)?;
     drop(writers);
 
+    // A reader that stays in a transaction cannot keep the last connection of its role.
+    readers[0].query("BEGIN; SELECT 1").await?;
+    drop(connect_many(router.port, "scarce", 8).await?);
+    readers[0]
+        .check("SELECT 1", "!idle in a transaction")
+        .await?;
+
     // Readers that cannot move are closed when the last connection is in use.
     let mut pinned = connect_many(router.read_port, "app", 20).await?;
     for reader in &mut pinned {

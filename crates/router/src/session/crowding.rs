@@ -24,7 +24,7 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum age of a transaction whose idle reader is closed on a full server. Drivers without autocommit stay in a transaction for good.
+/// Minimum age of a transaction whose idle reader is closed when a limit is reached. Drivers without autocommit stay in a transaction for good.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
@@ -182,11 +182,12 @@ impl Sessions {
                 && let Ok(limits) = Limit::read_all(control).await
                 && !limits.is_empty()
             {
-                let closes = limits.iter().any(|it| it.is_of_server() && it.free == 0);
                 let (entries, now) = (self.entries.lock(), Instant::now());
                 let readers = (entries.values())
                     .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
                 for entry in readers {
+                    let closes =
+                        (limits.iter()).any(|it| it.free == 0 && it.has_reader(entry, server));
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
                     if closes
                         && entry.phase() == Phase::InTransaction
