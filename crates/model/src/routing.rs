@@ -144,7 +144,7 @@ pub struct SessionSummary {
     pub unmovable: BTreeMap<String, u64>,
     /// Sessions that the router has closed, by reason.
     pub closed: BTreeMap<String, u64>,
-    /// Open transactions of at least [`LONG_TRANSACTION_AGE`].
+    /// Open transactions on the primary of at least [`LONG_TRANSACTION_AGE`].
     pub long_transactions: u64,
     /// Sessions of the primary port that would probably have no backend when a hold begins. Routers up to 0.5.0 release none.
     pub resting: u64,

@@ -153,6 +153,10 @@ impl Routes {
         }
     }
 
+    pub(crate) fn primary_name(&self) -> Option<String> {
+        self.state.lock().primary.clone()
+    }
+
     pub(crate) fn is_primary(&self, server: &Server) -> bool {
         self.state.lock().primary.as_ref() == Some(&server.name)
     }

@@ -122,7 +122,7 @@ impl Page {
 
 fn metrics(router: &Router) -> String {
     const PORTS: [(Port, &str); 2] = [(Port::Primary, "primary"), (Port::Read, "read")];
-    let sessions = router.sessions.summary();
+    let sessions = router.sessions.summary(&router.routes);
     let mut page = Page::default();
     page.metric("sessions", "Open sessions.");
     for (port, label) in PORTS {

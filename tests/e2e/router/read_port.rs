@@ -60,6 +60,12 @@ async fn sessions_use_the_replicas_that_are_current() -> Result<()> {
     pinned
         .batch_execute("DECLARE kept CURSOR WITH HOLD FOR SELECT 1")
         .await?;
+    // A switchover would close such a session only on the primary.
+    let writer = sql::connect(router.port, "writer").await?;
+    for session in [pinned, &writer] {
+        session.batch_execute("SELECT setseed(0)").await?;
+    }
+    wait_metric(&router, "unmovable_sessions{reason=\"seed\"", 1.0).await?;
     sql::execute(port(other), "SELECT pg_wal_replay_pause()").await?;
     sql::execute(router.port, "CREATE TABLE written ()").await?;
     let written = Instant::now();

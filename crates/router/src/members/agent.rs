@@ -229,7 +229,7 @@ impl Agents {
             stopping: self.router.routes.is_stopping(),
             router: self.id.clone(),
             address: self.router.routes.address().to_string(),
-            sessions: self.router.sessions.summary(),
+            sessions: self.router.sessions.summary(&self.router.routes),
             setup,
             ..RoutingRequest::default()
         }

@@ -9,7 +9,7 @@ use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, SessionList, S
 use super::obstacle::Obstacle;
 use super::registry::{Entry, Phase, Sessions};
 use super::releasing::SWEEP_INTERVAL;
-use crate::routes::Port;
+use crate::routes::{Port, Routes};
 
 /// Maximum numbers of open and of closed sessions in a list, which must fit into one request to an agent.
 const MAX_LISTED: usize = 1000;
@@ -34,13 +34,12 @@ impl Entry {
         })
     }
 
+    fn member(&self) -> Option<String> {
+        (self.backend.lock().as_ref()).map(|(server, _)| server.name.clone())
+    }
+
     fn describe(&self, now: u64) -> ListedSession {
         let key = &self.program.key;
-        let member = self
-            .backend
-            .lock()
-            .as_ref()
-            .map(|(server, _)| server.name.clone());
         let (reason, detail) = self
             .obstacle()
             .map(|(obstacle, text)| (obstacle.id().to_owned(), text))
@@ -49,7 +48,7 @@ impl Entry {
             client: self.address.to_string(),
             role: String::from_utf8_lossy(&key.user).into_owned(),
             database: String::from_utf8_lossy(&key.database).into_owned(),
-            member,
+            member: self.member(),
             pid: self.process_id(),
             state: self.state().to_owned(),
             transaction_ms: self.age(now).map(|age| age.as_millis() as u64),
@@ -115,7 +114,8 @@ impl Sessions {
         }
     }
 
-    pub(crate) fn summary(&self) -> SessionSummary {
+    pub(crate) fn summary(&self, routes: &Routes) -> SessionSummary {
+        let primary = routes.primary_name();
         let mut open = BTreeMap::<_, u64>::new();
         let mut unmovable = BTreeMap::new();
         let (now, mut long_transactions) = (self.millis(Instant::now()), 0);
@@ -124,6 +124,10 @@ impl Sessions {
             *open
                 .entry((entry.program.key.port, entry.state()))
                 .or_default() += 1;
+            // A change of primary does not disturb the readers of a replica.
+            if entry.program.key.port == Port::Read && entry.member() != primary {
+                continue;
+            }
             long_transactions += u64::from(entry.age(now) >= Some(LONG_TRANSACTION_AGE));
             if let Some((obstacle, _)) = entry.obstacle() {
                 *unmovable.entry(obstacle.id()).or_default() += 1;
