@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -133,6 +133,21 @@ impl Routes {
             }
             // The sender lives as long as `self`.
             let _ = targets.changed().await;
+        }
+    }
+
+    /// Chooses the server for the next try after a failed login. A full replica would stay the least used one, so each gets its turn.
+    pub(crate) async fn target_after(&self, port: Port, failed: &Weak<Server>) -> Target {
+        let next = {
+            let targets = self.targets[port as usize].borrow();
+            let position = targets
+                .iter()
+                .position(|it| Arc::as_ptr(it) == failed.as_ptr());
+            position.map(|it| Arc::clone(&targets[(it + 1) % targets.len()]))
+        };
+        match next {
+            Some(server) => Target::new(server, port),
+            None => self.target(port).await,
         }
     }
 

@@ -146,6 +146,30 @@ async fn readers_leave_a_replica_that_stands_still() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_pass_over_a_full_replica() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).steady();
+    let cluster = builder.start().await?;
+    let replicas = cluster.others(cluster.leader().await?);
+    let [full, free] = [0, 1].map(|it| cluster.agents[replicas[it]].postgres_port);
+    let router = Router::start(&cluster).await?;
+    wait_metric(&router, "servers{port=\"read\"", 2.0).await?;
+    let user = "CREATE USER app PASSWORD 'super secret' CONNECTION LIMIT 5";
+    sql::execute(router.port, user).await?;
+    for port in [full, free] {
+        wait_true(port, "true FROM pg_roles WHERE rolname = 'app'").await?;
+    }
+    let _direct = connect_many(full, "app", 5).await?;
+    for mut reader in connect_many(router.read_port, "app", 4).await? {
+        reader
+            .check("SELECT inet_server_port()", &free.to_string())
+            .await?;
+    }
+    router.pass()?;
+    cluster.pass();
+    Ok(())
+}
+
 async fn connect_many(port: u16, user: &str, count: usize) -> Result<Vec<Wire>> {
     let mut sessions = Vec::new();
     for _ in 0..count {

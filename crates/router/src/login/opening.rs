@@ -1,7 +1,7 @@
 //! Leads a new connection from its first byte to its first login on a server.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -218,6 +218,7 @@ impl Login<'_> {
                 }
                 Err(failure) => failure,
             };
+            let mut failed = Weak::new();
             match failure {
                 // The next attempt checks the secret against the role and the rules as they are then.
                 Failure::NeedsSecret(challenge) => {
@@ -235,11 +236,14 @@ impl Login<'_> {
                             .awaits_readers(&target.server, &identity)
                             .await;
                     self.obstacle = Some(format!("{}: {failure}", target.server.name));
+                    failed = Arc::downgrade(&target.server);
                     self.hold(true, sleep(interval)).await?;
                     interval = MAX_RETRY_INTERVAL.min(interval * 2);
                 }
             }
-            target = self.hold(true, router.routes.target(port)).await?;
+            target = self
+                .hold(true, router.routes.target_after(port, &failed))
+                .await?;
         }
     }
 

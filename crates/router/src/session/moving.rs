@@ -1,8 +1,8 @@
 //! Gives a session without a server a new one.
 
 use std::future::poll_fn;
-use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -255,7 +255,7 @@ async fn log_in(
     former: &Weak<Server>,
     last_error: &mut Option<String>,
 ) -> Result<(Link, Parameters), End> {
-    let (port, mut delay) = (identity.port, FIRST_RETRY_DELAY);
+    let (port, mut delay, mut failed) = (identity.port, FIRST_RETRY_DELAY, Weak::new());
     loop {
         // An open transaction may be waiting for a released session, whose request can pass a hold only with a backend.
         let passing = async {
@@ -267,7 +267,7 @@ async fn log_in(
         };
         let target = tokio::select! {
             biased;
-            target = router.routes.target(port) => target,
+            target = router.routes.target_after(port, &failed) => target,
             Some(server) = passing => Target::new(server, port),
         };
         let mut orders = target.server.orders(port);
@@ -299,6 +299,7 @@ async fn log_in(
             }
             Err(LoginError::Retry(error)) => *last_error = Some(format!("{name}: {error}")),
         }
+        failed = Arc::downgrade(&target.server);
         tokio::time::sleep(delay).await;
         delay = MAX_RETRY_DELAY.min(delay * 2);
     }
