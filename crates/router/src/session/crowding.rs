@@ -154,10 +154,10 @@ impl Sessions {
         let (Port::Primary, Some(control)) = (client.port, server.control()) else {
             return false;
         };
-        let limits = Limit::read_all(&control).await.unwrap_or_default();
-        (limits.iter()).any(|it| {
-            it.applies_to(&client.user, &client.database) && self.readers_under(it, server) > 0
-        })
+        let mut limits = Limit::read_all(&control).await.unwrap_or_default();
+        limits.retain(|it| it.applies_to(&client.user, &client.database));
+        let has_readers = |it: &Limit| self.readers_under(it, server) > 0;
+        limits.iter().any(has_readers) && limits.iter().all(|it| it.free > 0 || has_readers(it))
     }
 
     fn readers_under(&self, limit: &Limit, server: &Server) -> usize {
