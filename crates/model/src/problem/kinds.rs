@@ -48,11 +48,13 @@ impl ProblemKind {
         matches!(
             self,
             Self::ArchiveGap
+                | Self::FalseAlarm
                 | Self::LostCommits
                 | Self::RouterLoginRefused
                 | Self::RouterLost
                 | Self::SlotDiverged
                 | Self::SlotExpired
+                | Self::StoppedExternally
         )
     }
 
