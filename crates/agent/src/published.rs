@@ -54,6 +54,8 @@ pub struct StatusSnapshot {
     pub may_have_diverged: bool,
     /// The server has less WAL than it has confirmed before.
     pub has_lost_wal: bool,
+    /// See [`primacy_ha::Machine::is_former_primary`].
+    pub is_former_primary: bool,
     /// See [`primacy_ha::Memory::handovers`].
     pub handovers: u64,
     pub replay: primacy_ha::ReplayMeter,

@@ -79,6 +79,13 @@ async fn old_etcd_becomes_unreachable() -> Result<()> {
     )
     .await?;
     wait_logged(&cluster, 0, "This primary stops accepting writes in").await?;
+    wait_reported(
+        &cluster,
+        0,
+        ProblemKind::StoreUnreachable,
+        "was the primary, and has stopped accepting writes",
+    )
+    .await?;
     cluster.pass();
     Ok(())
 }

@@ -96,6 +96,9 @@ fn consequence(status: &StatusSnapshot) -> String {
         .lease_until
         .filter(|_| status.role == Role::Primary && !status.global.pause)
     {
+        None if status.is_former_primary && status.role != Role::Primary => {
+            ". This member was the primary, and has stopped accepting writes. No failover is possible without the DCS".into()
+        }
         None if status.global.pause || status.global.failsafe_mode => {
             ". No failover is possible".into()
         }

@@ -59,6 +59,7 @@ impl Shell {
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.divergence.suspicion().is_some(),
                 has_lost_wal: machine.has_lost_wal(),
+                is_former_primary: machine.is_former_primary(),
                 handovers: memory.handovers,
                 replay: memory.replay,
                 data_problem: machine

@@ -262,6 +262,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         conn_url: None,
         may_have_diverged: observation.diverged,
         has_lost_wal: false,
+        is_former_primary: false,
         handovers: 0,
         replay: Default::default(),
         data_problem: None,

@@ -151,6 +151,11 @@ impl Machine {
         }
     }
 
+    /// Returns whether the data is that of a primary which has not yet been found to match another leader.
+    pub fn is_former_primary(&self) -> bool {
+        self.memory.divergence.former_primary
+    }
+
     /// Records the result of a comparison.
     pub(crate) fn compared(&mut self, report: JobReport, now: Moment) {
         let is_at_rest = self.is_standby_at_rest();

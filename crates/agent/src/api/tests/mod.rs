@@ -52,6 +52,7 @@ pub(super) fn replica() -> StatusSnapshot {
         configured_tags: Default::default(),
         may_have_diverged: false,
         has_lost_wal: false,
+        is_former_primary: false,
         handovers: 0,
         replay: Default::default(),
         data_problem: None,
