@@ -274,7 +274,7 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         reader.check("SELECT 1", "1").await?;
     }
 
-    // Readers share the connections that the writers leave free, and a writer waits for the end of their long requests.
+    // Readers share the connections that the writers leave free, and a long query is ended for a writer.
     drop(readers);
     let mut writers = connect_many(router.port, "scarce", 6).await?;
     let mut readers = connect_many(router.read_port, "scarce", 3).await?;
@@ -285,14 +285,23 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         writers.extend(connect_many(router.port, "scarce", 2).await?);
         anyhow::Ok(())
     };
-    tokio::try_join!(readers[0].check("SELECT 1 FROM pg_sleep(3)", "1"), write)?;
+    tokio::try_join!(readers[0].check("SELECT pg_sleep(600)", "?C08007"), write)?;
     drop(writers);
+
+    // The query of a reader that has left does not keep its connection.
+    let direct = cluster.agents[0].postgres_port;
+    let sleepers =
+        |count| format!("count(*) = {count} FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
+    readers[1].send(&["QSELECT pg_sleep(600)|"]).await?;
+    wait_true(direct, &sleepers(1)).await?;
+    readers.drain(..2);
+    wait_true(direct, &sleepers(0)).await?;
 
     // A reader that stays in a transaction cannot keep the last connection of its role.
     readers[0].query("BEGIN; SELECT 1").await?;
     drop(connect_many(router.port, "scarce", 8).await?);
     readers[0]
-        .check("SELECT 1", "!idle in a transaction")
+        .check("SELECT 1", "!was in a transaction")
         .await?;
 
     // Readers that cannot move are closed when the last connection is in use.
@@ -310,7 +319,7 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
     for reader in &mut lingering {
         closed += usize::from(
             reader
-                .check("SELECT 1", "!idle in a transaction")
+                .check("SELECT 1", "!was in a transaction")
                 .await
                 .is_ok(),
         );

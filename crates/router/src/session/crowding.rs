@@ -2,7 +2,7 @@
 //!
 //! The server's own count decides, so the writers of other routers and direct clients are protected too. While a limit is nearly reached,
 //! each reader under it ends its backend at its next boundary. For their requests, the readers take turns with half of the free
-//! connections, so that reads get slower instead of stopping.
+//! connections, so that reads get slower instead of stopping. When no connection is free, readers with longer transactions are closed.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,11 @@ use tokio::time::sleep;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
-use super::Sessions;
 use super::registry::{Entry, Phase};
 use super::releasing::Purpose;
 use super::returning::RESERVED_CONNECTIONS;
+use super::transaction::Loss;
+use super::{End, Session, Sessions, cancel};
 use crate::login::Identity;
 use crate::routes::{Order, Port, Routes, Server};
 
@@ -24,7 +25,7 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum age of a transaction whose idle reader is closed when a limit is reached. Drivers without autocommit stay in a transaction for good.
+/// Minimum age of a transaction whose reader is closed when a limit is reached. A query, an open portal, or an idle transaction can last for good.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
@@ -75,9 +76,13 @@ impl Limit {
             && self.database.as_ref().is_none_or(|it| it == database)
     }
 
-    fn has_reader(&self, entry: &Entry, server: &Server) -> bool {
+    fn has_session(&self, entry: &Entry, port: Port) -> bool {
         let key = &entry.program.key;
-        key.port == Port::Read && self.applies_to(&key.user, &key.database) && entry.is_on(server)
+        key.port == port && self.applies_to(&key.user, &key.database)
+    }
+
+    fn has_reader(&self, entry: &Entry, server: &Server) -> bool {
+        self.has_session(entry, Port::Read) && entry.is_on(server)
     }
 
     fn name(&self) -> &'static str {
@@ -185,18 +190,53 @@ impl Sessions {
                 let (entries, now) = (self.entries.lock(), Instant::now());
                 let readers = (entries.values())
                     .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
+                // A role that only reads may use all of its own connections.
+                let has_writers = |limit: &Limit| {
+                    limit.is_of_server()
+                        || entries
+                            .values()
+                            .any(|it| limit.has_session(it, Port::Primary))
+                };
+                let reached: Vec<_> =
+                    (limits.iter().filter(|it| it.free == 0 && has_writers(it))).collect();
                 for entry in readers {
-                    let closes =
-                        (limits.iter()).any(|it| it.free == 0 && it.has_reader(entry, server));
+                    let closes = reached.iter().any(|it| it.has_reader(entry, server));
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
-                    if closes
-                        && entry.phase() == Phase::InTransaction
-                        && entry.age(self.millis(now)) >= Some(EVICTION_DELAY)
-                    {
+                    if closes && entry.age(self.millis(now)) >= Some(EVICTION_DELAY) {
                         entry.evicted.notify_waiters();
                     }
                 }
             }
+        }
+    }
+}
+
+impl Session {
+    /// Cancels the open request of a reader that is leaving the primary. Its backend would keep a connection until the query ends.
+    pub(super) async fn cancel_read(&mut self, server: &Server) {
+        if self.port == Port::Read
+            && self.entry.phase() == Phase::Busy
+            && self.router.routes.is_primary(server)
+        {
+            cancel::deliver(&self.router, &self.entry.key, true).await;
+        }
+    }
+
+    /// Ends a reader in its transaction, so that a writer gets its connection.
+    pub(super) async fn evict(&mut self, server: &Server) -> End {
+        self.cancel_read(server).await;
+        let code = match self.tracker.lose_server() {
+            Loss::Unspeakable => None,
+            Loss::Commit(_) | Loss::UnknownOutcome => Some("08007"),
+            Loss::Harmless(_) | Loss::Replaceable(_) | Loss::RolledBack => Some("57P01"),
+        };
+        End::Closed {
+            reason: "primary_full",
+            code,
+            message: format!(
+                "the session was in a transaction on the primary {}, which has no connection left for writers",
+                server.name
+            ),
         }
     }
 }

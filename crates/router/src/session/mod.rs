@@ -134,16 +134,6 @@ impl End {
         }
     }
 
-    fn evicted(primary: &str) -> Self {
-        Self::Closed {
-            reason: "idle_reader",
-            code: Some("57P01"),
-            message: format!(
-                "the session was idle in a transaction on the primary {primary}, which has no connection left for writers"
-            ),
-        }
-    }
-
     fn restored() -> Self {
         Self::Closed {
             reason: "backup_restored",
@@ -327,13 +317,14 @@ impl Session {
                     other => other.map(drop),
                 },
                 Stop::ClientLeft => {
+                    Box::pin(self.cancel_read(&link.server)).await;
                     Box::pin(link.close(b"")).await;
                     return Err(End::Left);
                 }
                 Stop::ServerEnded => Err(Halt::Lost),
                 Stop::Errand(errand) => Box::pin(self.run_errand(&mut link, errand)).await,
                 Stop::Objection(objection) => Box::pin(self.correct(&link.server, objection)).await,
-                Stop::Evicted => break Err(End::evicted(&link.server.name)),
+                Stop::Evicted => break Err(Box::pin(self.evict(&link.server)).await),
                 Stop::HoldTimeout => break Err(self.hold_timeout(None)),
                 Stop::Boundary if order == Order::Close => {
                     break Err(if self.router.routes.is_stopping() {

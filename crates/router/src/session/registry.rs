@@ -66,7 +66,7 @@ pub(super) struct Entry {
     /// The request of a sweep. `visited` announces it.
     pub(super) visit: Mutex<Option<Visit>>,
     pub(super) visited: Notify,
-    /// Closes a reader that is idle in a transaction.
+    /// Closes a reader that is in a transaction.
     pub(super) evicted: Notify,
 }
 

@@ -41,7 +41,7 @@ pub(super) enum Stop {
     Pass,
     /// A sweep has a request for the idle session.
     Visit(Visit),
-    /// The reader is idle in a transaction, and the primary has no connection left for writers.
+    /// The reader is in a transaction, and the primary has no connection left for writers.
     Evicted,
     HoldTimeout,
     Cancel,
@@ -102,7 +102,7 @@ impl Session {
             {
                 return Poll::Ready(Stop::Pass);
             }
-            if phase == Phase::InTransaction
+            if matches!(phase, Phase::Busy | Phase::InTransaction)
                 && self.port == Port::Read
                 && evicted.as_mut().poll(cx).is_ready()
             {
