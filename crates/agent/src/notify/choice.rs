@@ -5,7 +5,7 @@
 //!
 //! A problem also vanishes when the member that reports it fails or restarts. That is no good news, so an end needs [`Facts::would_show`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -60,12 +60,15 @@ pub(super) struct Chooser {
     found_since: BTreeMap<Key, Instant>,
     gone_since: BTreeMap<Key, Instant>,
     last_leader: Option<MemberName>,
+    /// The slot names of all members that this agent has seen. A problem can also be about the cluster, or about a router.
+    seen_members: BTreeSet<String>,
 }
 
 impl Chooser {
     /// Returns what this member must send now, and the entries to merge into [`Chooser::sent`] after the delivery.
     pub(super) fn next(&mut self, facts: &Facts<'_>) -> Option<(News, Notified)> {
         let members = facts.cluster.iter().flat_map(|it| &it.members);
+        (self.seen_members).extend(members.clone().map(|it| slot_name(&it.name)));
         for record in members.filter_map(|it| it.data.notified.as_ref()) {
             self.sent.merge(record, facts.wall);
         }
@@ -183,7 +186,8 @@ impl Chooser {
         let is_about_member = |name: &str| slot_name(name) == slot_name(&member);
         let was_absent = (self.sent.problems.iter())
             .any(|it| it.id == ProblemKind::Stopped.id() && is_about_member(&it.member));
-        let has_left = was_absent && !members.any(|it| is_about_member(&it.name));
+        let was_member = was_absent || self.seen_members.contains(&slot_name(&member));
+        let has_left = was_member && !members.any(|it| is_about_member(&it.name));
         Some(Change {
             due: since + delay,
             event: match ProblemKind::find(&id) {

@@ -396,3 +396,13 @@ fn a_problem_that_ends_with_a_time_limit_or_with_its_member_is_not_called_resolv
     world.cluster.status.retain_slots.retain(|it| it != "pg3");
     world.expect(100, &["pg1: pg3 has left pg3 has left"]);
 }
+
+#[test]
+fn a_member_that_is_removed_at_once_has_not_resolved_its_problem() {
+    let mut world = World::new();
+    world.own[2] = vec![problem(ProblemKind::DiskSpace, "pg3")];
+    world.expect(300, &["pg1: +postgres.disk-space"]);
+    world.stop(2);
+    world.cluster.status.retain_slots.retain(|it| it != "pg3");
+    world.expect(100, &["pg1: pg3 has left"]);
+}
