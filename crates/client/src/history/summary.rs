@@ -201,7 +201,7 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
     let may_have_lost = change.is_unconfirmed();
     let is_counted = change.loss.counted_by(change.from.as_ref()).is_some();
     let is_on_disk = may_have_lost && !follows && !is_counted;
-    let on_disk = "Its disk has any missing commits. Its agent saves them before the repair, but Patroni and releases before 0.4.0 erase them";
+    let on_disk = "Its disk has any missing commits, which Primacy saves before the repair. If that host runs Patroni or a release before 0.4.0, copy its data directory before its agent starts, because that agent erases them";
     match problem {
         _ if cluster.is_unlocked() => {
             "no member leads. The last entry of each member below says what it waits for, and `primacy list` what you can do".into()
