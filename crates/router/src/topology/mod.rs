@@ -24,6 +24,9 @@ const SILENT_REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum silence before a replica counts as crashed, which ends its open requests. It outlasts the stalls of an overloaded host.
 const LOST_REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time without a primary after which readers prefer a lagging replica to no server. A restart and a fast failover are shorter.
+const STALE_READS_DELAY: Duration = Duration::from_secs(10);
+
 /// Maximum time for which a suspect claim is ignored while no other member claims the lock. A deposed leader cannot renew its lease for
 /// this long, but a replica that missed a timeline can become the rightful leader on an older one.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -138,6 +141,8 @@ pub(crate) struct Topology {
     members: BTreeMap<String, Member>,
     selection: Option<Selection>,
     positions: Positions,
+    /// The last time at which there was a primary to compare the replicas with.
+    compared_at: Option<Instant>,
 }
 
 impl Topology {
@@ -146,6 +151,7 @@ impl Topology {
             members: BTreeMap::new(),
             selection: None,
             positions: Positions::new(max_lag),
+            compared_at: None,
         }
     }
 
@@ -277,6 +283,7 @@ impl Topology {
         {
             selection.timeline = run.observation.timeline.unwrap_or(0);
             self.positions.record(run.observation);
+            self.compared_at = Some(now);
             for run in self.members.values_mut().filter_map(|it| it.run.as_mut()) {
                 run.lags = self.positions.lags(run.observation, run.lags);
             }
@@ -388,8 +395,14 @@ impl Topology {
                 && !self.is_foreign(name);
             is_usable.then_some((name, run.lags))
         });
-        let (current, behind): (Vec<_>, Vec<_>) =
+        let (current, mut behind): (Vec<_>, Vec<_>) =
             usable.partition(|(_, lags)| *lags == Some(false));
+        if self
+            .compared_at
+            .is_some_and(|at| now < at + STALE_READS_DELAY)
+        {
+            behind.retain(|(_, lags)| lags.is_none());
+        }
         let chosen = match current.is_empty() && self.primary().is_none() {
             true => behind,
             false => current,

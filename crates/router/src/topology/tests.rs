@@ -407,7 +407,8 @@ fn a_replica_leaves_at_max_lag_and_returns_at_half() {
                 &[Passes(2000), Shows("c", None, 100), Stops("a")],
                 "gone relay leave [b]",
             ),
-            (&[Stops("b")], "gone gone relay [c]"),
+            (&[Stops("b")], "gone gone leave []"),
+            (&[Passes(10_000)], "gone gone relay [c]"),
         ],
     );
 }
