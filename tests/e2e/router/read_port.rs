@@ -304,6 +304,21 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         .check("SELECT 1", "!was in a transaction")
         .await?;
 
+    // Nor can it hold up a migration.
+    sql::execute(
+        router.port,
+        "CREATE TABLE orders (); GRANT SELECT ON orders TO app",
+    )
+    .await?;
+    let mut reader = Wire::connect_as(router.read_port, "app", "postgres").await?;
+    reader.query("BEGIN; TABLE orders").await?;
+    sql::execute(
+        router.port,
+        "SET lock_timeout = '30s'; ALTER TABLE orders ADD id int",
+    )
+    .await?;
+    reader.check("SELECT 1", "!was in a transaction").await?;
+
     // Readers that cannot move are closed when the last connection is in use.
     let mut pinned = connect_many(router.read_port, "app", 20).await?;
     for reader in &mut pinned {

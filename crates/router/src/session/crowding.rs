@@ -1,4 +1,4 @@
-//! Keeps readers from taking the connections that writers need on the primary.
+//! Keeps readers from taking the connections and the locks that writers need on the primary.
 //!
 //! The server's own count decides, so the writers of other routers and direct clients are protected too. While a limit is nearly reached,
 //! each reader under it ends its backend at its next boundary. For their requests, the readers take turns with half of the free
@@ -25,7 +25,7 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum age of a transaction whose reader is closed when a limit is reached. A query, an open portal, or an idle transaction can last for good.
+/// Minimum age of a transaction whose reader is closed for the sake of writers. A query, an open portal, or an idle transaction can last for good.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
@@ -44,6 +44,9 @@ const SHORTAGE: &str = "WITH backends AS (SELECT usesysid, datid FROM pg_stat_ac
         UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), least($1, datconnlimit / 4) \
             FROM pg_database WHERE datconnlimit > 0 \
     ) AS limits (role, database, free, reserve) WHERE free <= reserve";
+
+/// Lists the backends for which a lock on a table waits. The writers of that table queue up behind such a lock.
+const BLOCKERS: &str = "SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND wait_event = 'relation'";
 
 /// A limit of connections that is nearly reached. Without a role and a database, it is `max_connections`.
 struct Limit {
@@ -170,7 +173,32 @@ impl Sessions {
         (entries.values().filter(|it| limit.has_reader(it, server))).count()
     }
 
-    /// Makes the readers on a server give way whenever it is the primary, and is short of connections. It never returns.
+    /// Closes the readers that hold up a lock on a table. On a replica, they could not have delayed the primary.
+    async fn evict_blockers(&self, server: &Server, control: &Client) {
+        let rows = control.query_typed(BLOCKERS, &[]).await.unwrap_or_default();
+        let blockers: Vec<u32> = (rows.iter())
+            .filter_map(|row| u32::try_from(row.try_get::<_, i32>(0).ok()?).ok())
+            .collect();
+        if blockers.is_empty() {
+            return;
+        }
+        for entry in self.entries.lock().values() {
+            if entry.program.key.port == Port::Read
+                && entry.is_on(server)
+                && entry.process_id().is_some_and(|it| blockers.contains(&it))
+            {
+                self.evict_if_slow(entry);
+            }
+        }
+    }
+
+    fn evict_if_slow(&self, entry: &Entry) {
+        if entry.age(self.millis(Instant::now())) >= Some(EVICTION_DELAY) {
+            entry.evicted.notify_waiters();
+        }
+    }
+
+    /// Makes the readers on a server give way to writers whenever it is the primary. It never returns.
     pub(crate) async fn protect_writers<T>(
         &self,
         routes: &Routes,
@@ -182,9 +210,11 @@ impl Sessions {
         loop {
             sleep(COUNT_INTERVAL).await;
             requests.clear();
-            if server.has_sessions_of(Port::Read)
-                && routes.is_primary(server)
-                && let Ok(limits) = Limit::read_all(control).await
+            if !server.has_sessions_of(Port::Read) || !routes.is_primary(server) {
+                continue;
+            }
+            self.evict_blockers(server, control).await;
+            if let Ok(limits) = Limit::read_all(control).await
                 && !limits.is_empty()
             {
                 let (entries, now) = (self.entries.lock(), Instant::now());
@@ -202,8 +232,8 @@ impl Sessions {
                 for entry in readers {
                     let closes = reached.iter().any(|it| it.has_reader(entry, server));
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
-                    if closes && entry.age(self.millis(now)) >= Some(EVICTION_DELAY) {
-                        entry.evicted.notify_waiters();
+                    if closes {
+                        self.evict_if_slow(entry);
                     }
                 }
             }
@@ -222,7 +252,7 @@ impl Session {
         }
     }
 
-    /// Ends a reader in its transaction, so that a writer gets its connection.
+    /// Ends a reader in its transaction, so that writers get its connection and its locks.
     pub(super) async fn evict(&mut self, server: &Server) -> End {
         self.cancel_read(server).await;
         let code = match self.tracker.lose_server() {
@@ -231,10 +261,10 @@ impl Session {
             Loss::Harmless(_) | Loss::Replaceable(_) | Loss::RolledBack => Some("57P01"),
         };
         End::Closed {
-            reason: "primary_full",
+            reason: "blocks_writers",
             code,
             message: format!(
-                "the session was in a transaction on the primary {}, which has no connection left for writers",
+                "the session was in a transaction on the primary {}, where writers needed its connection or its locks",
                 server.name
             ),
         }

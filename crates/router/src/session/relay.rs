@@ -41,7 +41,7 @@ pub(super) enum Stop {
     Pass,
     /// A sweep has a request for the idle session.
     Visit(Visit),
-    /// The reader is in a transaction, and the primary has no connection left for writers.
+    /// The reader is in a transaction on the primary, and writers need its connection or its locks.
     Evicted,
     HoldTimeout,
     Cancel,
