@@ -38,6 +38,8 @@ pub(super) struct Facts<'a> {
     pub(super) cluster: Option<&'a Cluster>,
     /// The problems of this member, which its key may not have.
     pub(super) own: &'a [Problem],
+    pub(super) scope: &'a str,
+    pub(super) is_paused: bool,
     pub(super) now: Instant,
     pub(super) wall: Timestamp,
 }
@@ -170,7 +172,9 @@ impl Chooser {
                 severity: problem.severity,
                 state,
                 at: facts.later_than(known.map(|it| it.at)),
-                needs_check: problem.since.is_none() && !causes::is_lost_host(problem),
+                needs_check: problem.since.is_none()
+                    && !causes::is_lost_host(problem)
+                    && !problem.is(ProblemKind::NoLeader),
             },
         })
     }
@@ -264,6 +268,11 @@ impl Facts<'_> {
         if let Some(cluster) = self.cluster {
             problems.extend(cluster.problems());
             problems.extend(cluster.absent_members().map(causes::absent));
+            // The agents report no missing leader in maintenance mode, although only a person can then end the outage.
+            if self.is_paused && cluster.is_unlocked() {
+                let text = "no member leads, and none is promoted in maintenance mode. Unless that is planned, run `primacy check`";
+                problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
+            }
             // The check only predicts a loss of the majority. Under the same id, that message would suppress the one about the real loss.
             let checked = cluster.verdict().into_iter().flat_map(|it| &it.problems);
             problems.extend((checked.filter(|it| !it.is(ProblemKind::StoreNoMajority))).cloned());
@@ -274,11 +283,12 @@ impl Facts<'_> {
         problems
     }
 
-    /// Returns whether the problem would be reported if it still existed.
+    /// Returns whether the problem would be reported if it still existed. In maintenance mode, the agents omit some tests.
     fn would_show(&self, entry: &NotifiedProblem) -> bool {
         self.cluster.is_some_and(|cluster| {
             let slot = slot_name(&entry.member);
             cluster.leader_member().is_some()
+                && !self.is_paused
                 && cluster.absent_members().all(|it| it != slot)
                 && (!entry.needs_check || cluster.verdict().is_some())
         })

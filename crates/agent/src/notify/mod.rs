@@ -72,6 +72,8 @@ impl Notifier {
                 me: &status.name,
                 cluster: status.view(now),
                 own: &status.diagnosis.problems,
+                scope: &status.scope,
+                is_paused: status.global.pause,
                 now,
                 wall: Timestamp::now(),
             };

@@ -17,6 +17,7 @@ struct World {
     choosers: [Option<Chooser>; 3],
     own: [Vec<Problem>; 3],
     has_store: [bool; 3],
+    is_paused: bool,
     start: Instant,
     second: u32,
 }
@@ -43,6 +44,7 @@ impl World {
             cluster: Cluster::default(),
             choosers: NAMES.map(|_| Some(Chooser::default())),
             own: Default::default(),
+            is_paused: false,
             has_store: [true; 3],
             start: Instant::now(),
             second: 0,
@@ -92,6 +94,8 @@ impl World {
                 me: &me,
                 cluster: has_store.then_some(&self.cluster),
                 own: &self.own[index],
+                scope: "shop",
+                is_paused: self.is_paused,
                 now: self.start + Duration::from_secs(self.second.into()),
                 wall,
             };
@@ -405,4 +409,18 @@ fn a_member_that_is_removed_at_once_has_not_resolved_its_problem() {
     world.stop(2);
     world.cluster.status.retain_slots.retain(|it| it != "pg3");
     world.expect(100, &["pg1: pg3 has left"]);
+}
+
+#[test]
+fn maintenance_mode_resolves_no_problem_and_hides_no_outage() {
+    let mut world = World::new();
+    world.own[0] = vec![problem(ProblemKind::BackupFailed, "shop")];
+    world.expect(40, &["pg1: +backup.failed"]);
+    world.is_paused = true;
+    world.own[0].clear();
+    world.expect(300, &[]);
+    let leader = world.cluster.leader.take();
+    world.expect(40, &["pg1: +cluster.no-leader"]);
+    (world.cluster.leader, world.is_paused) = (leader, false);
+    world.expect(100, &["pg1: -backup.failed -cluster.no-leader"]);
 }
