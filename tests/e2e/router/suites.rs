@@ -147,7 +147,12 @@ impl Suite {
             .rsplit_once("FATAL:  ")
             .with_context(|| format!("{test} differs in an open session"))?;
         let error = error.lines().next().unwrap_or_default();
-        let is_logged = self.router.log().replace('\\', "").contains(error);
+        // With `VERBOSITY sqlstate`, psql prints only the code.
+        let logged = match error {
+            "57P01" => "closed the session",
+            text => text,
+        };
+        let is_logged = self.router.log().replace('\\', "").contains(logged);
         ensure!(is_logged, "the router has not closed {test}");
         let alternatives = (0..10).map(|number| format!("{test}_{number}.out"));
         let mut expected = (alternatives.chain([format!("{test}.out")]))
