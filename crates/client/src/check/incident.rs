@@ -223,6 +223,12 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 ))
             }
             None if global.pause => stopped("no member leads"),
+            None if (documents.values().flatten()).any(|it| it.failsafe_mode_is_active) => {
+                doubtful(
+                    "the leader lock has expired, and the standbys wait for a primary that cannot reach the DCS",
+                    "Restore that primary's connection to the DCS.",
+                )
+            }
             None if is_lasting => Some(Incident::no_takeover()),
             None => stopped(FAILING_OVER),
         };

@@ -880,6 +880,20 @@ fn only_a_problem_that_prevents_the_promotion_makes_it_fail() {
 }
 
 #[test]
+fn a_primary_for_which_the_standbys_wait_may_still_accept_writes() {
+    let mut cluster = cluster();
+    cluster.leader = None;
+    let mut facts = facts(&cluster, [0, 9, 0]);
+    set_status(
+        member(&mut facts, "pg2"),
+        "failsafe_mode_is_active",
+        json!(true),
+    );
+    let text = judge(&facts, None).settled().text();
+    assert!(text.starts_with("Writes may have stopped"), "{text}");
+}
+
+#[test]
 fn the_first_line_agrees_with_the_problem_of_a_missing_leader() {
     let mut cluster = cluster();
     let problem = Problem::new(ProblemKind::NoLeader, "demo", "x");
