@@ -1,0 +1,71 @@
+//! Asks the primary which of its connection limits are nearly reached.
+
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Error};
+
+use crate::routes::{Port, Server};
+use crate::session::registry::Entry;
+use crate::session::returning::RESERVED_CONNECTIONS;
+
+/// Lists the limits that are nearly reached: the role or database, if any, and the connections that an ordinary role can still open.
+/// The reserve is `$1` connections of the server, and as many of a role or a database, but at most a quarter of its limit.
+/// A role without `pg_read_all_stats` sees no `backend_type`.
+const SHORTAGE: &str = "WITH backends AS (SELECT usesysid, datid FROM pg_stat_activity \
+        WHERE usesysid IS NOT NULL AND datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend'), \
+    reserved AS (SELECT current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true)::int, 0) AS n) \
+    SELECT convert_to(role::text, 'SQL_ASCII'), convert_to(database::text, 'SQL_ASCII'), free FROM ( \
+        SELECT NULL::name, NULL::name, current_setting('max_connections')::int - n - (SELECT count(*) FROM backends), greatest($1 - n, 0) FROM reserved \
+        UNION ALL SELECT rolname, NULL, rolconnlimit - (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid), least($1, rolconnlimit / 4) \
+            FROM pg_roles WHERE rolconnlimit > 0 AND NOT rolsuper \
+        UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), least($1, datconnlimit / 4) \
+            FROM pg_database WHERE datconnlimit > 0 \
+    ) AS limits (role, database, free, reserve) WHERE free <= reserve";
+
+/// A limit of connections that is nearly reached. Without a role and a database, it is `max_connections`.
+pub(super) struct Limit {
+    role: Option<Vec<u8>>,
+    database: Option<Vec<u8>>,
+    pub(super) free: usize,
+}
+
+impl Limit {
+    pub(super) async fn read_all(control: &Client) -> Result<Vec<Self>, Error> {
+        let rows = control
+            .query_typed(SHORTAGE, &[(&RESERVED_CONNECTIONS, Type::INT4)])
+            .await?;
+        let limit = |row: &tokio_postgres::Row| {
+            Ok(Limit {
+                role: row.try_get(0)?,
+                database: row.try_get(1)?,
+                free: usize::try_from(row.try_get::<_, i64>(2)?).unwrap_or(0),
+            })
+        };
+        rows.iter().map(limit).collect()
+    }
+
+    pub(super) fn is_of_server(&self) -> bool {
+        self.role.is_none() && self.database.is_none()
+    }
+
+    pub(super) fn applies_to(&self, user: &[u8], database: &[u8]) -> bool {
+        self.role.as_ref().is_none_or(|it| it == user)
+            && self.database.as_ref().is_none_or(|it| it == database)
+    }
+
+    pub(super) fn has_session(&self, entry: &Entry, port: Port) -> bool {
+        let key = &entry.program.key;
+        key.port == port && self.applies_to(&key.user, &key.database)
+    }
+
+    pub(super) fn has_reader(&self, entry: &Entry, server: &Server) -> bool {
+        self.has_session(entry, Port::Read) && entry.is_on(server)
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        match (&self.role, &self.database) {
+            (Some(_), _) => "the role's CONNECTION LIMIT",
+            (_, Some(_)) => "the database's CONNECTION LIMIT",
+            _ => "max_connections",
+        }
+    }
+}

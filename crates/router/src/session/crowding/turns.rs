@@ -1,0 +1,95 @@
+//! Lets readers log in on the primary in turns, and writers wait for them, while a connection limit is nearly reached.
+
+use std::time::Duration;
+
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::time::sleep;
+use tokio_postgres::{Client, Error};
+
+use super::limit::Limit;
+use crate::login::Identity;
+use crate::routes::{Order, Port, Server};
+use crate::session::Sessions;
+
+/// Time between two counts for the first reader in the queue. It is short, because all other readers wait behind that one.
+const TURN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
+const MAX_READER_LOGINS: usize = 4;
+
+/// The readers that wait to log in on the primary, in the order of their arrival.
+pub(in crate::session) struct ReaderQueue {
+    logins: Semaphore,
+    front: Mutex<()>,
+}
+
+impl Default for ReaderQueue {
+    fn default() -> Self {
+        Self {
+            logins: Semaphore::new(MAX_READER_LOGINS),
+            front: Mutex::default(),
+        }
+    }
+}
+
+/// A reader's right to log in on the primary. It must last until the login has ended.
+pub(crate) struct ReaderTurn<'a> {
+    _login: Option<SemaphorePermit<'a>>,
+    /// Near a limit, the next reader's count must include this login.
+    _front: Option<MutexGuard<'a, ()>>,
+}
+
+impl Sessions {
+    /// Waits for a reader's turn to log in on the primary. Returns the name of a limit instead if waiting in the queue would not help.
+    pub(crate) async fn reader_turn(
+        &self,
+        server: &Server,
+        control: &Client,
+        reader: &Identity,
+    ) -> Result<Result<ReaderTurn<'_>, &'static str>, Error> {
+        let login = self.readers.logins.acquire().await.ok();
+        let front = self.readers.front.lock().await;
+        loop {
+            let mut limits = Limit::read_all(control).await?;
+            // A long queue of counts must not make the server seem silent.
+            server.note_contact();
+            limits.retain(|it| it.applies_to(&reader.user, &reader.database));
+            // The last free connection is left to a writer, which would lose the race with the queue.
+            let is_used_up = |it: &&Limit| self.readers_under(it, server) + 1 >= it.free;
+            match limits.iter().rfind(is_used_up) {
+                None => {
+                    return Ok(Ok(ReaderTurn {
+                        _login: login,
+                        _front: (!limits.is_empty()).then_some(front),
+                    }));
+                }
+                // Other readers are about to give way. The limit of one role or database must not hold up the queue of all.
+                Some(it)
+                    if it.is_of_server()
+                        && it.free > 0
+                        && self.readers_under(it, server) > 0
+                        && server.order(Port::Read) == Order::Relay =>
+                {
+                    sleep(TURN_INTERVAL).await;
+                }
+                Some(limit) => return Ok(Err(limit.name())),
+            }
+        }
+    }
+
+    /// Returns whether a writer finds no free connection only because readers have yet to end their transactions.
+    pub(crate) async fn awaits_readers(&self, server: &Server, client: &Identity) -> bool {
+        let (Port::Primary, Some(control)) = (client.port, server.control()) else {
+            return false;
+        };
+        let mut limits = Limit::read_all(&control).await.unwrap_or_default();
+        limits.retain(|it| it.applies_to(&client.user, &client.database));
+        let has_readers = |it: &Limit| self.readers_under(it, server) > 0;
+        limits.iter().any(has_readers) && limits.iter().all(|it| it.free > 0 || has_readers(it))
+    }
+
+    fn readers_under(&self, limit: &Limit, server: &Server) -> usize {
+        let entries = self.entries.lock();
+        (entries.values().filter(|it| limit.has_reader(it, server))).count()
+    }
+}
