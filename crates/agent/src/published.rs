@@ -119,6 +119,11 @@ impl StatusSnapshot {
         self.lease_until.is_some_and(|until| now < until)
     }
 
+    /// Returns the end of the failsafe promise that binds this member.
+    pub fn promise_end(&self, now: Instant) -> Option<Instant> {
+        (self.failsafe_until).filter(|end| now < *end && !self.holds_lock(now))
+    }
+
     /// Returns the cluster view unless it has expired or is empty. If all keys were deleted, a paused primary continues without a view.
     pub fn view(&self, now: Instant) -> Option<&Cluster> {
         let view = self.view.as_deref().filter(|_| now < self.view_until)?;

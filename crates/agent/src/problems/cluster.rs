@@ -80,7 +80,7 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     let exists =
         status.role != Role::Uninitialized || cluster.initialize.system_identifier().is_some();
     // A primary that has lost the DCS may still accept writes, because this member has promised not to take over.
-    let is_promised = (status.failsafe_until).is_some_and(|it| Instant::now() < it);
+    let is_promised = status.promise_end(Instant::now()).is_some();
     if cluster.is_unlocked() && exists && !status.global.pause && !is_promised {
         let mut text = "the cluster has no leader. `primacy why` prints the reason".to_owned();
         if let Some(advice) = &status.advice {

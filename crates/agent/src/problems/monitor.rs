@@ -243,7 +243,7 @@ impl Monitor {
             majority,
             disk,
             forecast: cluster::forecast(status),
-            promise_end: promise_end(status),
+            promise_end: status.promise_end(Instant::now()),
         }
     }
 
@@ -565,13 +565,6 @@ fn deadline() -> Instant {
     Instant::now() + TEST_TIMEOUT
 }
 
-/// Returns the end of the failsafe promise that binds this member.
-fn promise_end(status: &StatusSnapshot) -> Option<Instant> {
-    let now = Instant::now();
-    let end = status.failsafe_until;
-    end.filter(|end| now < *end && !status.holds_lock(now))
-}
-
 fn promised(status: &StatusSnapshot, end: Instant) -> Problem {
     let end = Timestamp::now() + (end - Instant::now());
     let text = format!(
@@ -649,7 +642,7 @@ impl Symptoms {
                 server.readiness == Readiness::Rejecting,
                 cluster::commits_wait(status),
                 cluster::lacks_wal(status),
-                promise_end(status).is_some(),
+                status.promise_end(Instant::now()).is_some(),
             ],
         }
     }
