@@ -84,7 +84,9 @@ impl Chooser {
 
     /// Updates since when each problem exists, and since when each open one is gone.
     fn track(&mut self, facts: &Facts<'_>, problems: &[Problem]) {
-        let has_lost_host = problems.iter().any(causes::is_lost_host);
+        // The embedded store loses a member whose disk is full too.
+        let has_lost_host =
+            (problems.iter()).any(|it| causes::is_lost_host(it) || it.is(ProblemKind::CannotWrite));
         let is_news = |it: &&Problem| {
             it.severity != Severity::Acknowledged
                 && !(has_lost_host && causes::follows_lost_host(it))

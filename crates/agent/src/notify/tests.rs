@@ -206,6 +206,21 @@ fn a_lost_standby_gives_one_message_and_ends_none_of_its_problems() {
 }
 
 #[test]
+fn a_full_disk_gives_one_message() {
+    let mut world = World::new();
+    world.own[0] = vec![problem(ProblemKind::CannotWrite, "pg1")];
+    world.expect(40, &["pg1: +postgres.cannot-write"]);
+    world.own[0].push(problem(ProblemKind::StoreMemberSilent, Problem::STORE));
+    let indispensable = Problem::new(ProblemKind::Indispensable, Problem::STORE, "text");
+    world.judge(Some(vec![indispensable]));
+    world.expect(600, &[]);
+    world.own[0].clear();
+    world.expect(20, &[]);
+    world.judge(Some(Vec::new()));
+    world.expect(600, &["pg1: -postgres.cannot-write"]);
+}
+
+#[test]
 fn a_member_whose_slot_expires_is_not_called_recovered() {
     let mut world = World::new();
     world.stop(2);
