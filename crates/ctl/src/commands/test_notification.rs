@@ -13,7 +13,8 @@ use crate::error::refuse;
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let (target, remote) = (context.target_of_own_group()?, context.connect()?);
-    let members = read_with_members(&remote, &target).await?.members;
+    let cluster = read_with_members(&remote, &target).await?;
+    let members = &cluster.members;
     let request = |member| remote.request(member, Method::POST, "test-notification", None);
     let answers = join_all(members.iter().map(request)).await;
     let mut failed = Vec::new();
@@ -25,7 +26,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
                     context.print(escape::line(&format!("{name} has sent a test message.")))?;
                     continue;
                 }
-                (412, text) => format!("{text}. {}", ProblemKind::NotifyUnset.short_remedy()),
+                (412, text) => format!(
+                    "{text}. {} If the section is already there, the agent's log names its mistake.",
+                    ProblemKind::NotifyUnset.short_remedy()
+                ),
                 (502, text) => format!("{text}. {}", ProblemKind::NotifyFails.short_remedy()),
                 (501, _) => "it runs Patroni, or a release of Primacy before 0.7.0.".to_owned(),
                 (status, _) => format!(
@@ -35,6 +39,11 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             Err(error) => format!("its agent does not respond ({error})."),
         };
         context.print(escape::line(&format!("{name} has sent nothing: {reason}")))?;
+        failed.push(name.as_str());
+    }
+    for name in cluster.absent_members() {
+        let line = format!("{name} has sent nothing: it is stopped, or cannot reach the DCS.");
+        context.print(escape::line(&line))?;
         failed.push(name);
     }
     if !failed.is_empty() {
