@@ -259,7 +259,11 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
     let schema = "CREATE USER app PASSWORD 'super secret'; CREATE USER scarce PASSWORD 'super secret' CONNECTION LIMIT 8";
     let (cluster, router, _) = start_alone(schema, json!({})).await?;
     let mut readers = connect_many(router.read_port, "scarce", 5).await?;
-    let writers = connect_many(router.port, "scarce", 8).await?;
+    let mut writers = connect_many(router.port, "scarce", 8).await?;
+    // While no writer waits, readers may use the rest of the limit, also for long queries.
+    writers.truncate(3);
+    let reports = readers.iter_mut();
+    try_join_all(reports.map(|it| it.check("SELECT 1 FROM pg_sleep(3)", "1"))).await?;
     drop(writers);
     for reader in &mut readers {
         reader.check("SELECT 1", "1").await?;

@@ -408,6 +408,11 @@ impl Identity {
             }
         };
         let outcome = backend::log_in(logins, self, target, is_delegated, &options).await;
+        if let (Port::Primary, Ok(Outcome::Ready(_)) | Err(Failure::Full(_))) =
+            (self.port, &outcome)
+        {
+            router.sessions.note_writer(self, outcome.is_err());
+        }
         if let Err(Failure::Refused(refusal)) = &outcome {
             server
                 .admission

@@ -69,15 +69,10 @@ impl Sessions {
                 let (entries, now) = (self.entries.lock(), Instant::now());
                 let readers = (entries.values())
                     .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
-                // A role that only reads may use all of its own connections.
-                let has_writers = |limit: &Limit| {
-                    limit.is_of_server()
-                        || entries
-                            .values()
-                            .any(|it| limit.has_session(it, Port::Primary))
-                };
-                let reached: Vec<_> =
-                    (limits.iter().filter(|it| it.free == 0 && has_writers(it))).collect();
+                let reached: Vec<_> = (limits
+                    .iter()
+                    .filter(|it| it.free == 0 && self.is_needed(it)))
+                .collect();
                 for entry in readers {
                     let closes = reached.iter().any(|it| it.has_reader(entry, server));
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));

@@ -52,13 +52,9 @@ impl Limit {
             && self.database.as_ref().is_none_or(|it| it == database)
     }
 
-    pub(super) fn has_session(&self, entry: &Entry, port: Port) -> bool {
-        let key = &entry.program.key;
-        key.port == port && self.applies_to(&key.user, &key.database)
-    }
-
     pub(super) fn has_reader(&self, entry: &Entry, server: &Server) -> bool {
-        self.has_session(entry, Port::Read) && entry.is_on(server)
+        let key = &entry.program.key;
+        key.port == Port::Read && self.applies_to(&key.user, &key.database) && entry.is_on(server)
     }
 
     pub(super) fn name(&self) -> &'static str {

@@ -1,6 +1,7 @@
 //! Lets readers log in on the primary in turns, and writers wait for them, while a connection limit is nearly reached.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::sleep;
@@ -17,10 +18,17 @@ const TURN_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
 const MAX_READER_LOGINS: usize = 4;
 
-/// The readers that wait to log in on the primary, in the order of their arrival.
+/// Time after a refusal for which a writer counts as waiting. It tries again within half of that.
+const WRITER_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A role and a database.
+type Login = (Vec<u8>, Vec<u8>);
+
+/// The readers that wait to log in on the primary, in the order of their arrival, and the writers that come before them.
 pub(in crate::session) struct ReaderQueue {
     logins: Semaphore,
     front: Mutex<()>,
+    refused_writers: parking_lot::Mutex<HashMap<Login, Instant>>,
 }
 
 impl Default for ReaderQueue {
@@ -28,6 +36,7 @@ impl Default for ReaderQueue {
         Self {
             logins: Semaphore::new(MAX_READER_LOGINS),
             front: Mutex::default(),
+            refused_writers: parking_lot::Mutex::default(),
         }
     }
 }
@@ -53,7 +62,7 @@ impl Sessions {
             let mut limits = Limit::read_all(control).await?;
             // A long queue of counts must not make the server seem silent.
             server.note_contact();
-            limits.retain(|it| it.applies_to(&reader.user, &reader.database));
+            limits.retain(|it| it.applies_to(&reader.user, &reader.database) && self.is_needed(it));
             // The last free connection is left to a writer, which would lose the race with the queue.
             let is_used_up = |it: &&Limit| self.readers_under(it, server) + 1 >= it.free;
             match limits.iter().rfind(is_used_up) {
@@ -86,6 +95,29 @@ impl Sessions {
         limits.retain(|it| it.applies_to(&client.user, &client.database));
         let has_readers = |it: &Limit| self.readers_under(it, server) > 0;
         limits.iter().any(has_readers) && limits.iter().all(|it| it.free > 0 || has_readers(it))
+    }
+
+    /// Records whether a limit of connections has refused a writer's login.
+    pub(crate) fn note_writer(&self, writer: &Identity, is_refused: bool) {
+        let mut writers = self.readers.refused_writers.lock();
+        writers.retain(|(user, database), at| {
+            at.elapsed() < WRITER_RETRY_TIMEOUT
+                && (*user != *writer.user || *database != *writer.database)
+        });
+        if is_refused {
+            let login = (writer.user.to_vec(), writer.database.to_vec());
+            writers.insert(login, Instant::now());
+        }
+    }
+
+    /// Returns whether writers need the rest of a limit. That of a role or a database may be just large enough for all of its pools,
+    /// so it takes a writer that waits.
+    pub(super) fn is_needed(&self, limit: &Limit) -> bool {
+        let writers = self.readers.refused_writers.lock();
+        limit.is_of_server()
+            || writers.iter().any(|((user, database), at)| {
+                at.elapsed() < WRITER_RETRY_TIMEOUT && limit.applies_to(user, database)
+            })
     }
 
     fn readers_under(&self, limit: &Limit, server: &Server) -> usize {
