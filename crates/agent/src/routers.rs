@@ -16,7 +16,7 @@ use primacy_model::routing::{
 use primacy_model::{Evidence, JournalEvent, MemberName, Problem, ProblemKind, Severity, State};
 use primacy_postgres::{HbaCheck, Server, Survey};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub(crate) use self::primary::PRIMARY_MAX_AGE;
 use crate::clock;
@@ -25,6 +25,8 @@ use crate::published::StatusSnapshot;
 
 /// Maximum time from a response to the router's next request. A router that is dead or frozen delays a stop for this long.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time from the agent's start until each router has called again.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of open requests. The other half of the API's connections remains for members and health checks.
 pub(crate) const MAX_POLLS: usize = 256;
 /// Maximum time for the routers to list their sessions. It allows for one lost response.
@@ -46,8 +48,17 @@ static CORES: LazyLock<u64> =
 #[derive(Clone, Default)]
 pub(crate) struct Routers(Arc<Shared>);
 
+struct Started(Instant);
+
+impl Default for Started {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
+}
+
 #[derive(Default)]
 struct Shared {
+    started: Started,
     /// By the id of the router's process.
     known: Mutex<BTreeMap<String, Router>>,
     /// Wakes its waiters after each request.
@@ -364,10 +375,15 @@ impl Hold<'_> {
     /// Returns when PostgreSQL may get the signal, at the latest after [`Drain::longest`].
     pub(crate) async fn drain(&self, lease: &watch::Receiver<Lease>) {
         let (plan, routers) = (self.0, &self.0.routers);
+        let began = clock::now();
+        // An agent that has just started does not know its routers yet. A failing lease needs its rest for the shutdown.
+        let is_failing =
+            |it: &Lease| matches!(it, Lease::Held { failing_since, .. } if failing_since.is_some());
+        let returned = routers.0.started.0 + RETURN_TIMEOUT.min(plan.timeout);
+        let _ = timeout_at(returned, lease.clone().wait_for(is_failing)).await;
         if routers.known().is_empty() {
             return;
         }
-        let began = clock::now();
         let mut drain = Drain::new(began, plan.timeout);
         let mut held_since = began;
         loop {
