@@ -305,14 +305,17 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         "CREATE TABLE orders (); GRANT SELECT ON orders TO app",
     )
     .await?;
-    let mut reader = Wire::connect_as(router.read_port, "app", "postgres").await?;
-    reader.query("BEGIN; TABLE orders").await?;
-    sql::execute(
-        router.port,
-        "SET lock_timeout = '30s'; ALTER TABLE orders ADD id int",
-    )
-    .await?;
-    reader.check("SELECT 1", "!was in a transaction").await?;
+    let mut migration = Wire::connect_as(router.port, "postgres", "postgres").await?;
+    migration.query("SET lock_timeout = '30s'").await?;
+    for statement in [
+        "ALTER TABLE orders ADD id int PRIMARY KEY",
+        "REINDEX TABLE CONCURRENTLY orders",
+    ] {
+        let mut reader = Wire::connect_as(router.read_port, "app", "postgres").await?;
+        reader.query("BEGIN; TABLE orders").await?;
+        migration.query(statement).await?;
+        reader.check("SELECT 1", "!was in a transaction").await?;
+    }
 
     // Readers that cannot move are closed when the last connection is in use.
     let mut pinned = connect_many(router.read_port, "app", 20).await?;

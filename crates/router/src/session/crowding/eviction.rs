@@ -18,8 +18,12 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum age of a transaction whose reader is closed for the sake of writers. A query, an open portal, or an idle transaction can last for good.
 const EVICTION_DELAY: Duration = Duration::from_secs(1);
 
-/// Lists the backends for which a lock on a table waits. The writers of that table queue up behind such a lock.
-const BLOCKERS: &str = "SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND wait_event = 'relation'";
+/// Lists the backends for which a lock on a table waits, unless they wait themselves. The writers of that table queue up behind such a
+/// lock. `REINDEX CONCURRENTLY` and its like wait for transactions instead, and hold up no writer, so a running query may end.
+const BLOCKERS: &str = "WITH waits AS (SELECT unnest(pg_blocking_pids(pid)) AS pid, wait_event AS lock FROM pg_stat_activity \
+        WHERE wait_event_type = 'Lock' AND wait_event IN ('relation', 'virtualxid')) \
+    SELECT pid FROM waits JOIN pg_stat_activity USING (pid) \
+    WHERE wait_event_type IS DISTINCT FROM 'Lock' AND (lock = 'relation' OR state = 'idle in transaction')";
 
 impl Sessions {
     /// Closes the readers that hold up a lock on a table. On a replica, they could not have delayed the primary.
