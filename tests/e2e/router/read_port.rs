@@ -292,9 +292,14 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
     readers.drain(..2);
     wait_true(direct, &sleepers(0)).await?;
 
-    // A reader that stays in a transaction cannot keep the last connection of its role.
+    // A reader that stays in a transaction cannot keep the last connection of its role, even if the writers do not use this router.
     readers[0].query("BEGIN; SELECT 1").await?;
-    drop(connect_many(router.port, "scarce", 8).await?);
+    let backends =
+        |count| format!("count(*) = {count} FROM pg_stat_activity WHERE usename = 'scarce'");
+    wait_true(direct, &backends(1)).await?;
+    let writers = connect_many(direct, "scarce", 7).await?;
+    wait_true(direct, &backends(7)).await?;
+    drop(writers);
     readers[0]
         .check("SELECT 1", "!was in a transaction")
         .await?;

@@ -73,14 +73,16 @@ impl Sessions {
                 let (entries, now) = (self.entries.lock(), Instant::now());
                 let readers = (entries.values())
                     .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
-                let reached: Vec<_> = (limits
-                    .iter()
-                    .filter(|it| it.free == 0 && self.is_needed(it)))
-                .collect();
+                let reached: Vec<_> = (limits.iter().filter(|it| it.free == 0))
+                    .map(|it| (it, self.is_needed(it)))
+                    .collect();
                 for entry in readers {
-                    let closes = reached.iter().any(|it| it.has_reader(entry, server));
+                    let mut own = reached.iter().filter(|it| it.0.has_reader(entry, server));
+                    let closes = own.clone().next().is_some();
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
-                    if closes {
+                    // A query ends by itself, but an idle transaction could lock out the writers of another router for good.
+                    if own.any(|(_, is_needed)| *is_needed || entry.phase() == Phase::InTransaction)
+                    {
                         self.evict_if_slow(entry);
                     }
                 }
