@@ -40,6 +40,8 @@ pub(super) struct Facts<'a> {
     pub(super) own: &'a [Problem],
     pub(super) scope: &'a str,
     pub(super) is_paused: bool,
+    /// This member was the primary, and has not followed another leader since.
+    pub(super) is_demoted: bool,
     pub(super) now: Instant,
     pub(super) wall: Timestamp,
 }
@@ -279,6 +281,13 @@ impl Facts<'_> {
             let checked = cluster.verdict().into_iter().flat_map(|it| &it.problems);
             problems.extend((checked.filter(|it| !it.is(ProblemKind::StoreNoMajority))).cloned());
             problems = cluster.triage(problems);
+        } else if self.is_demoted {
+            // The message about the DCS may have been sent while the primary was still writing.
+            let text = format!(
+                "{} was the primary, and has stopped accepting writes, because it cannot reach the DCS",
+                self.me
+            );
+            problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
         }
         // The delivery of a message about this problem would end it.
         problems.retain(|it| !(it.is(ProblemKind::NotifyFails) && *self.me == *it.member));

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use primacy_client::Remote;
 use primacy_config::{Effective, LocalConfig, TimingLimits};
 use primacy_dcs::Store;
-use primacy_model::Notified;
+use primacy_model::{Notified, Role};
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -74,6 +74,7 @@ impl Notifier {
                 own: &status.diagnosis.problems,
                 scope: &status.scope,
                 is_paused: status.global.pause,
+                is_demoted: status.is_former_primary && status.role != Role::Primary,
                 now,
                 wall: Timestamp::now(),
             };

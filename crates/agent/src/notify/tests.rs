@@ -18,6 +18,7 @@ struct World {
     own: [Vec<Problem>; 3],
     has_store: [bool; 3],
     is_paused: bool,
+    is_demoted: [bool; 3],
     start: Instant,
     second: u32,
 }
@@ -45,6 +46,7 @@ impl World {
             choosers: NAMES.map(|_| Some(Chooser::default())),
             own: Default::default(),
             is_paused: false,
+            is_demoted: [false; 3],
             has_store: [true; 3],
             start: Instant::now(),
             second: 0,
@@ -96,6 +98,7 @@ impl World {
                 own: &self.own[index],
                 scope: "shop",
                 is_paused: self.is_paused,
+                is_demoted: self.is_demoted[index],
                 now: self.start + Duration::from_secs(self.second.into()),
                 wall,
             };
@@ -438,4 +441,17 @@ fn maintenance_mode_resolves_no_problem_and_hides_no_outage() {
     world.expect(40, &["pg1: +cluster.no-leader"]);
     (world.cluster.leader, world.is_paused) = (leader, false);
     world.expect(100, &["pg1: -backup.failed -cluster.no-leader"]);
+}
+
+#[test]
+fn a_primary_that_has_bridged_an_outage_of_the_store_reports_its_stop() {
+    let mut world = World::new();
+    world.has_store = [false; 3];
+    world.own[0] = vec![problem(ProblemKind::StoreUnreachable, "pg1")];
+    world.expect(300, &["pg1: +store.unreachable"]);
+    world.is_demoted[0] = true;
+    world.expect(300, &["pg1: +cluster.no-leader"]);
+    (world.has_store, world.is_demoted) = ([true; 3], [false; 3]);
+    world.own[0].clear();
+    world.expect(300, &["pg1: -store.unreachable -cluster.no-leader"]);
 }
