@@ -106,9 +106,17 @@ impl Chooser {
             self.last_leader = facts.leader().cloned();
             self.gone_since.clear();
         }
+        // A full disk accepts a few writes whenever PostgreSQL removes a file.
+        let is_still_full = |entry: &NotifiedProblem, it: &Problem| {
+            entry.id == ProblemKind::CannotWrite.id()
+                && it.is(ProblemKind::DiskSpace)
+                && it.member == entry.member
+        };
         let gone = self.sent.problems.iter().filter(|entry| {
             entry.state != NotifiedState::Ended
-                && !problems.iter().any(|it| entry.is_about(it))
+                && !problems
+                    .iter()
+                    .any(|it| entry.is_about(it) || is_still_full(entry, it))
                 && facts.would_show(entry)
         });
         let gone = gone.map(|it| (it.id.clone(), it.member.clone()));

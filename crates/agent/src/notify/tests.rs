@@ -209,7 +209,7 @@ fn a_lost_standby_gives_one_message_and_ends_none_of_its_problems() {
 }
 
 #[test]
-fn a_full_disk_gives_one_message() {
+fn a_full_disk_hides_its_consequences_and_ends_only_with_free_space() {
     let mut world = World::new();
     world.own[0] = vec![problem(ProblemKind::CannotWrite, "pg1")];
     world.expect(40, &["pg1: +postgres.cannot-write"]);
@@ -217,10 +217,12 @@ fn a_full_disk_gives_one_message() {
     let indispensable = Problem::new(ProblemKind::Indispensable, Problem::STORE, "text");
     world.judge(Some(vec![indispensable]));
     world.expect(600, &[]);
-    world.own[0].clear();
+    world.own[0] = vec![problem(ProblemKind::DiskSpace, "pg1")];
     world.expect(20, &[]);
     world.judge(Some(Vec::new()));
-    world.expect(600, &["pg1: -postgres.cannot-write"]);
+    world.expect(600, &["pg1: +postgres.disk-space"]);
+    world.own[0].clear();
+    world.expect(600, &["pg1: -postgres.cannot-write -postgres.disk-space"]);
 }
 
 #[test]
