@@ -147,7 +147,7 @@ async fn readers_leave_a_replica_that_stands_still() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_pass_over_a_full_replica() -> Result<()> {
+async fn readers_pass_over_a_replica_that_is_full_or_has_other_rules() -> Result<()> {
     let builder = crate::cluster(StoreKind::Embedded).steady();
     let cluster = builder.start().await?;
     let replicas = cluster.others(cluster.leader().await?);
@@ -159,12 +159,25 @@ async fn readers_pass_over_a_full_replica() -> Result<()> {
     for port in [full, free] {
         wait_true(port, "true FROM pg_roles WHERE rolname = 'app'").await?;
     }
-    let _direct = connect_many(full, "app", 5).await?;
+    let direct = connect_many(full, "app", 5).await?;
     for mut reader in connect_many(router.read_port, "app", 4).await? {
         reader
             .check("SELECT inet_server_port()", &free.to_string())
             .await?;
     }
+
+    drop(direct);
+    let path = cluster.agents[replicas[0]].data_dir().join("pg_hba.conf");
+    let rules = std::fs::read_to_string(&path)?;
+    std::fs::write(&path, format!("host all app all reject\n{rules}"))?;
+    sql::execute(full, "SELECT pg_reload_conf()").await?;
+    wait_until("readers on the other replica", SOON, async || {
+        for mut reader in connect_many(router.read_port, "app", 4).await? {
+            (reader.check("SELECT inet_server_port()", &free.to_string())).await?;
+        }
+        Ok(())
+    })
+    .await?;
     router.pass()?;
     cluster.pass();
     Ok(())

@@ -203,6 +203,7 @@ impl Login<'_> {
             origin: None,
         };
         let (mut interval, mut full_since, mut is_last_try) = (RETRY_INTERVAL, None, false);
+        let mut may_try_other_rules = port == Port::Read;
         loop {
             let failure = match self.hold(true, identity.attempt(router, &target)).await? {
                 Ok((backend, origin)) => {
@@ -225,6 +226,13 @@ impl Login<'_> {
                     let _place = router.logins.place().await?;
                     let secret = self.client.authenticate(&challenge).await?;
                     identity.secret = secret.ok_or_else(|| Refusal::password(&identity.user))?;
+                    may_try_other_rules = port == Port::Read;
+                }
+                // A replica with other rules would stay the least used one, and so refuse every new reader.
+                Failure::Refused(refusal)
+                    if refusal.reason == Reason::Hba && may_try_other_rules =>
+                {
+                    (failed, may_try_other_rules) = (Arc::downgrade(&target.server), false);
                 }
                 Failure::Refused(refusal) => return Err(refusal.into()),
                 Failure::Full(refusal) if is_last_try => return Err(refusal.into()),
