@@ -353,6 +353,9 @@ fn refusal(error: &Error) -> Option<&'static str> {
             let problem = problem.to_ascii_lowercase();
             if problem.contains("password") {
                 Some("the server requires a password, and none is configured")
+            } else if problem.contains("eof") || problem.contains("connection reset") {
+                // A server that stops drops its connections, also during a TLS handshake.
+                None
             } else if ["certificate", "tls", "alert"]
                 .iter()
                 .any(|word| problem.contains(word))
@@ -411,6 +414,11 @@ mod tests {
                 false,
             ),
             ("received fatal alert: CertificateExpired", true),
+            ("error performing TLS handshake: tls handshake eof", false),
+            (
+                "peer closed connection without sending TLS close_notify: https://docs.rs/rustls/latest/rustls/manual/_03_howto/index.html#unexpected-eof",
+                false,
+            ),
             ("invalid configuration: password missing", true),
         ] {
             let reason = refusal(&unreachable(problem));
