@@ -84,6 +84,7 @@ impl<'a> Wal<'a> {
             let preference = (
                 data.may_be_chosen(),
                 data.withdrawn.is_none(),
+                cluster.sync.standbys.contains(&it.member.name),
                 data.tags.failover_priority(),
             );
             Reverse((it.end(), !it.has_diverged, preference))

@@ -105,6 +105,13 @@ fn a_tag_does_not_hide_the_member_with_the_most_wal() {
 }
 
 #[test]
+fn the_synchronous_standby_wins_a_tie() {
+    let mut world = leaderless([None, Some((2, 2000)), Some((2, 2000))]);
+    world.cluster.sync.standbys = vec!["pg3".into()];
+    assert_eq!(advice(&world).unwrap().choice.candidate, *"pg3");
+}
+
+#[test]
 fn another_choice_names_the_members_with_more_wal() {
     let world = leaderless([Some((2, 1500)), Some((2, 1600)), Some((2, 2000))]);
     let choice = |name: &str| Choice::of(&world.cluster, &name.into());
