@@ -31,6 +31,8 @@ const CRITICAL_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 const GROUPING_MARGIN: Duration = Duration::from_secs(20);
 /// Time for which the sender's command must have failed before a second member sends too. It outlasts a short outage of the receiver.
 const STAND_IN_DELAY: SignedDuration = SignedDuration::from_secs(90);
+/// The problems that the keys in the store show, so that maintenance mode cannot hide them.
+const SHOWN_IN_PAUSE: [ProblemKind; 2] = [ProblemKind::NoLeader, ProblemKind::Stopped];
 
 pub(super) struct Facts<'a> {
     pub(super) me: &'a MemberName,
@@ -307,7 +309,7 @@ impl Facts<'_> {
         self.cluster.is_some_and(|cluster| {
             let slot = slot_name(&entry.member);
             cluster.leader_member().is_some()
-                && !self.is_paused
+                && (!self.is_paused || SHOWN_IN_PAUSE.iter().any(|it| it.id() == entry.id))
                 && cluster.absent_members().all(|it| it != slot)
                 && (!entry.needs_check || cluster.verdict().is_some())
         })

@@ -439,10 +439,15 @@ fn maintenance_mode_resolves_no_problem_and_hides_no_outage() {
     world.is_paused = true;
     world.own[0].clear();
     world.expect(300, &[]);
-    let leader = world.cluster.leader.take();
+    world.lead(None);
     world.expect(40, &["pg1: +cluster.no-leader"]);
-    (world.cluster.leader, world.is_paused) = (leader, false);
-    world.expect(100, &["pg1: -backup.failed -cluster.no-leader"]);
+    world.lead(Some("pg1"));
+    world.expect(100, &["pg1: -cluster.no-leader"]);
+    world.lead(None);
+    world.expect(40, &["pg1: +cluster.no-leader"]);
+    world.lead(Some("pg1"));
+    world.is_paused = false;
+    world.expect(100, &["pg1: -backup.failed"]);
 }
 
 #[test]
