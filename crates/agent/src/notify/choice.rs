@@ -11,6 +11,7 @@ use std::time::Duration;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use primacy_client::check::causes;
+use primacy_client::operations::pause::has_unmanaged_primary;
 use primacy_model::{
     Cluster, MemberName, Notified, NotifiedLeader, NotifiedProblem, NotifiedState, Problem,
     ProblemKind, Severity, slot_name,
@@ -283,7 +284,7 @@ impl Facts<'_> {
             problems.extend(cluster.problems());
             problems.extend(cluster.absent_members().map(causes::absent));
             // The agents report no missing leader in maintenance mode, although only a person can then end the outage.
-            if self.is_paused && cluster.is_unlocked() {
+            if self.is_paused && cluster.is_unlocked() && !has_unmanaged_primary(cluster) {
                 let text = "no member leads, and none is promoted in maintenance mode. Unless that is planned, run `primacy check`";
                 problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
             }

@@ -14,7 +14,7 @@ use primacy_model::{
 
 use crate::global_config;
 use crate::long_operation::LongOperation;
-use crate::operations::pause::rekeyed_leader;
+use crate::operations::pause::{UNMANAGED_PRIMARY_REMEDY, has_unmanaged_primary, rekeyed_leader};
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
 const FAILING_OVER: &str = "a failover is in progress";
@@ -222,6 +222,10 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                     wait,
                 ))
             }
+            None if global.pause && has_unmanaged_primary(cluster) => doubtful(
+                "no member leads, but the standbys still stream from a primary whose agent is stopped",
+                UNMANAGED_PRIMARY_REMEDY,
+            ),
             None if global.pause => stopped("no member leads"),
             None if (documents.values().flatten()).any(|it| it.failsafe_mode_is_active) => {
                 doubtful(

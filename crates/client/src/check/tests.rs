@@ -894,6 +894,29 @@ fn a_primary_for_which_the_standbys_wait_may_still_accept_writes() {
 }
 
 #[test]
+fn a_paused_cluster_whose_standbys_stream_is_not_told_to_resume() {
+    let mut cluster = cluster();
+    cluster.leader = None;
+    cluster.members.remove(0);
+    cluster.config = Some(primacy_model::DynamicConfig {
+        value: json!({"pause": true}).as_object().unwrap().clone(),
+        version: Version(1),
+    });
+    for member in &mut cluster.members {
+        member.data.state = Some(primacy_model::State::Running);
+        member.data.replication_state = Some(primacy_model::ReplicationState::Streaming);
+    }
+    let text = |cluster: &Cluster| judge(&facts(cluster, [9, 9, 9]), None).settled().text();
+    let streaming = text(&cluster);
+    assert!(
+        streaming.starts_with("Writes may have stopped") && streaming.contains("two primaries"),
+        "{streaming}"
+    );
+    cluster.members[0].data.replication_state = None;
+    assert!(text(&cluster).starts_with("Writes have stopped"));
+}
+
+#[test]
 fn the_first_line_agrees_with_the_problem_of_a_missing_leader() {
     let mut cluster = cluster();
     let problem = Problem::new(ProblemKind::NoLeader, "demo", "x");

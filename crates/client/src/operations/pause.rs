@@ -1,7 +1,7 @@
 //! Pauses or resumes a cluster.
 
 use primacy_config::{Map, scalar};
-use primacy_model::{Cluster, Member, MemberData, MemberName, Version};
+use primacy_model::{Cluster, Member, MemberData, MemberName, ReplicationState, State, Version};
 use primacy_net::Method;
 use serde_json::{Value, json};
 
@@ -127,6 +127,22 @@ pub fn rekeyed_leader(cluster: &Cluster) -> Option<Member> {
 pub async fn require_resumable(remote: &Remote, cluster: &Cluster) -> Result<(), String> {
     patch_for(remote, cluster, false).await.map(drop)
 }
+
+/// Returns whether no member leads, and all running members still stream. Their primary then runs without its agent, which nothing fences
+/// in a pause.
+pub fn has_unmanaged_primary(cluster: &Cluster) -> bool {
+    let members = cluster.members.iter().map(|it| &it.data);
+    let mut running = members
+        .filter(|it| it.state == Some(State::Running))
+        .peekable();
+    cluster.is_unlocked()
+        && crate::global_config(cluster).standby_cluster.is_none()
+        && running.peek().is_some()
+        && running.all(|it| it.replication_state == Some(ReplicationState::Streaming))
+}
+
+/// What an operator must do if [`has_unmanaged_primary`].
+pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent, or stop its PostgreSQL, before you run `primacy resume`. Otherwise a standby is promoted, and two primaries run.";
 
 /// Returns the members whose agents have not published the pause. A key without a lease is a copy from another store, and has no agent.
 pub fn unaware(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {

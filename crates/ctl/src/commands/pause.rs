@@ -1,7 +1,11 @@
+use std::io::IsTerminal;
+
 use primacy_client::long_operation::{LongOperation, pause_advice};
 use primacy_client::operations::Status;
 use primacy_client::operations::claim;
-use primacy_client::operations::pause::require_resumable;
+use primacy_client::operations::pause::{
+    UNMANAGED_PRIMARY_REMEDY, has_unmanaged_primary, require_resumable,
+};
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationState};
@@ -39,6 +43,7 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
         require_resumable(&remote, &cluster)
             .await
             .map_err(Failure::Refused)?;
+        warn_of_split_brain(context, &cluster).await?;
     }
     let wait = context.options.is_set("wait");
     if set(context, &remote, &target, &cluster, pause, wait).await? != Status::Done {
@@ -68,6 +73,18 @@ async fn abandon(
         context.warn(late);
     }
     context.print("The operation is abandoned, and automatic failover is on.")
+}
+
+/// Asks only at a terminal, because scripts that were written for Patroni expect no question.
+async fn warn_of_split_brain(context: &mut Context, cluster: &Cluster) -> Result<(), Failure> {
+    if has_unmanaged_primary(cluster) {
+        context.warn(format!("No member leads, but the standbys still stream from a primary. {UNMANAGED_PRIMARY_REMEDY}"));
+        let has_terminal = context.console.is_terminal() && std::io::stdin().is_terminal();
+        if has_terminal && !context.console.confirm("Resume anyway?").await? {
+            refuse!("Cluster is still paused");
+        }
+    }
+    Ok(())
 }
 
 /// Warns if the cluster cannot spare a host. Operators pause it in order to stop one.
