@@ -58,7 +58,7 @@ impl Sessions {
         server: &Server,
         control: &Client,
     ) -> T {
-        // A request to a session expires with the next count.
+        // A request to a session expires with the next count, or with the request for a tighter limit.
         let mut requests = Vec::new();
         loop {
             sleep(COUNT_INTERVAL).await;
@@ -67,22 +67,16 @@ impl Sessions {
                 continue;
             }
             self.evict_blockers(server, control).await;
-            if let Ok(limits) = Limit::read_all(control).await
-                && !limits.is_empty()
-            {
+            for limit in Limit::read_all(control).await.unwrap_or_default() {
+                let (closes, is_needed) = (limit.free == 0, self.is_needed(&limit));
+                if !closes && !is_needed {
+                    continue;
+                }
                 let (entries, now) = (self.entries.lock(), Instant::now());
-                let readers = (entries.values())
-                    .filter(|entry| limits.iter().any(|it| it.has_reader(entry, server)));
-                let reached: Vec<_> = (limits.iter().filter(|it| it.free == 0))
-                    .map(|it| (it, self.is_needed(it)))
-                    .collect();
-                for entry in readers {
-                    let mut own = reached.iter().filter(|it| it.0.has_reader(entry, server));
-                    let closes = own.clone().next().is_some();
+                for entry in entries.values().filter(|it| limit.has_reader(it, server)) {
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
                     // A query ends by itself, but an idle transaction could lock out the writers of another router for good.
-                    if own.any(|(_, is_needed)| *is_needed || entry.phase() == Phase::InTransaction)
-                    {
+                    if closes && (is_needed || entry.phase() == Phase::InTransaction) {
                         self.evict_if_slow(entry);
                     }
                 }

@@ -7,19 +7,19 @@ use crate::routes::{Port, Server};
 use crate::session::registry::Entry;
 use crate::session::returning::RESERVED_CONNECTIONS;
 
-/// Lists the limits that are nearly reached: the role or database, if any, and the connections that an ordinary role can still open.
-/// The reserve is `$1` connections of the server, and as many of a role or a database, but at most a quarter of its limit.
+/// Lists the limits that are nearly reached, the tightest last: the role or database, if any, and the connections that an ordinary role can still open.
+/// A limit is nearly reached if at most `$1` connections are free.
 /// A role without `pg_read_all_stats` sees no `backend_type`.
 const SHORTAGE: &str = "WITH backends AS (SELECT usesysid, datid FROM pg_stat_activity \
         WHERE usesysid IS NOT NULL AND datid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend'), \
     reserved AS (SELECT current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true)::int, 0) AS n) \
     SELECT convert_to(role::text, 'SQL_ASCII'), convert_to(database::text, 'SQL_ASCII'), free FROM ( \
         SELECT NULL::name, NULL::name, current_setting('max_connections')::int - n - (SELECT count(*) FROM backends), greatest($1 - n, 0) FROM reserved \
-        UNION ALL SELECT rolname, NULL, rolconnlimit - (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid), least($1, rolconnlimit / 4) \
+        UNION ALL SELECT rolname, NULL, rolconnlimit - (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid), $1 \
             FROM pg_roles WHERE rolconnlimit > 0 AND NOT rolsuper \
-        UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), least($1, datconnlimit / 4) \
+        UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), $1 \
             FROM pg_database WHERE datconnlimit > 0 \
-    ) AS limits (role, database, free, reserve) WHERE free <= reserve";
+    ) AS limits (role, database, free, reserve) WHERE free <= reserve ORDER BY free DESC";
 
 /// A limit of connections that is nearly reached. Without a role and a database, it is `max_connections`.
 pub(super) struct Limit {
