@@ -141,7 +141,7 @@ pub(crate) struct Topology {
     members: BTreeMap<String, Member>,
     selection: Option<Selection>,
     positions: Positions,
-    /// The last time at which there was a primary to compare the replicas with.
+    /// The last time at which there was a responsive primary to compare the replicas with.
     compared_at: Option<Instant>,
 }
 
@@ -283,7 +283,9 @@ impl Topology {
         {
             selection.timeline = run.observation.timeline.unwrap_or(0);
             self.positions.record(run.observation);
-            self.compared_at = Some(now);
+            if run.silent_since.is_none() {
+                self.compared_at = Some(now);
+            }
             for run in self.members.values_mut().filter_map(|it| it.run.as_mut()) {
                 run.lags = self.positions.lags(run.observation, run.lags);
             }
@@ -397,13 +399,11 @@ impl Topology {
         });
         let (current, mut behind): (Vec<_>, Vec<_>) =
             usable.partition(|(_, lags)| *lags == Some(false));
-        if self
-            .compared_at
-            .is_some_and(|at| now < at + STALE_READS_DELAY)
-        {
+        let awaits_primary = (self.compared_at).is_some_and(|at| now < at + STALE_READS_DELAY);
+        if awaits_primary {
             behind.retain(|(_, lags)| lags.is_none());
         }
-        let chosen = match current.is_empty() && self.primary().is_none() {
+        let chosen = match current.is_empty() && (self.primary().is_none() || !awaits_primary) {
             true => behind,
             false => current,
         };

@@ -414,6 +414,26 @@ fn a_replica_leaves_at_max_lag_and_returns_at_half() {
 }
 
 #[test]
+fn a_lagging_replica_serves_readers_when_the_primary_stays_silent() {
+    let falls_behind = [
+        Stops("b"),
+        Shows("a", Some(2), 100),
+        Passes(5000),
+        Shows("a", Some(2), 200),
+        Shows("c", None, 1),
+    ];
+    check(
+        Port::Read,
+        &[
+            (&falls_behind, "relay gone lags [a]"),
+            (&[Silent("a", true), Passes(9000)], "hold gone lags []"),
+            (&[Passes(1000)], "escape gone relay [c]"),
+            (&[Silent("a", false)], "relay gone lags [a]"),
+        ],
+    );
+}
+
+#[test]
 fn a_partly_flushed_record_is_no_lag() {
     let events = [
         Shows("a", Some(2), 1 << 20),
