@@ -169,6 +169,12 @@ async fn commands_name_the_sessions_that_a_switchover_closes() -> Result<()> {
     )
     .await?;
     ensure!(!has_switched && text.contains(&clients[1]) && cluster.leader().await? == leader);
+    let dry_run = ["switchover", SCOPE, "--dry-run", "--keep-sessions"];
+    let (would_work, text) = primacy(&cluster, &dry_run).await?;
+    ensure!(
+        !would_work && text.contains("--keep-sessions cancels it"),
+        "{text}"
+    );
 
     let text = primacy(&cluster, &["switchover", SCOPE, "--force"])
         .await?

@@ -68,6 +68,15 @@ pub(super) async fn dry_run(context: &mut Context) -> Result<(), Failure> {
     if let (Some(true), Err(reason)) = (report.works(), report.require_downtime(limit)) {
         report.failover = Failover::Fails(reason);
     }
+    let mut sessions = report.routers.iter().map(|it| &it.sessions);
+    if context.options.is_set("keep-sessions")
+        && report.works() == Some(true)
+        && sessions
+            .any(|it| it.long_transactions > 0 || it.unmovable.values().any(|count| *count > 0))
+    {
+        let reason = "--keep-sessions cancels it, unless the sessions that it would close end within drain_timeout";
+        report.failover = Failover::Fails(reason.into());
+    }
     print(context, &report)
 }
 
