@@ -282,12 +282,13 @@ impl Topology {
                 .and_then(|it| it.run.as_ref())
         {
             selection.timeline = run.observation.timeline.unwrap_or(0);
-            self.positions.record(run.observation);
+            // No replica can catch up with a silent primary, so none begins to lag behind it.
             if run.silent_since.is_none() {
+                self.positions.record(run.observation);
                 self.compared_at = Some(now);
-            }
-            for run in self.members.values_mut().filter_map(|it| it.run.as_mut()) {
-                run.lags = self.positions.lags(run.observation, run.lags);
+                for run in self.members.values_mut().filter_map(|it| it.run.as_mut()) {
+                    run.lags = self.positions.lags(run.observation, run.lags);
+                }
             }
         }
         self.plan(now)

@@ -414,6 +414,13 @@ fn a_replica_leaves_at_max_lag_and_returns_at_half() {
 }
 
 #[test]
+fn no_replica_begins_to_lag_behind_a_silent_primary() {
+    let is_lost = [Shows("a", Some(2), 100), Silent("a", true), Passes(5000)];
+    let steps = [&is_lost[..], &[Shows("b", None, 1), Shows("c", None, 1)]].concat();
+    check(Port::Read, &[(&steps, "escape relay relay [b c]")]);
+}
+
+#[test]
 fn a_lagging_replica_serves_readers_when_the_primary_stays_silent() {
     let falls_behind = [
         Stops("b"),
