@@ -153,6 +153,7 @@ def print_table(parts: list[Part], sources: str, failed: list[Attempt]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--group", action="append", choices=GROUPS, help="by default, all groups")
+    parser.add_argument("--part", action="append", help="only this part, for example after a fix that cannot affect the others")
     parser.add_argument("--table", action="store_true", help="only print the results so far")
     parser.add_argument("--results", type=Path, default="/var/tmp/primacy-gate", help="the directory for results and logs")
     options = parser.parse_args()
@@ -164,7 +165,9 @@ def main() -> None:
     directory = results / sources
     names = {group: subprocess.check_output([NIGHTLY, "--list", group], text=True).split() for group in GROUPS}
     parts = [Part(group, name, directory) for group in GROUPS for name in names[group]]
-    chosen = [part for part in parts if part.group in (options.group or GROUPS)]
+    chosen = [part for part in parts if part.group in (options.group or GROUPS) and part.name in (options.part or [part.name])]
+    if unknown := set(options.part or []) - {part.name for part in chosen}:
+        sys.exit(f"The chosen groups have no part {', '.join(sorted(unknown))}. --table lists the parts.")
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
