@@ -223,7 +223,7 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 ))
             }
             None if global.pause && has_unmanaged_primary(cluster) => doubtful(
-                "no member leads, but the standbys still stream from a primary whose agent is stopped",
+                "no member leads, but the standbys still report streaming, so their primary may be running without its agent",
                 UNMANAGED_PRIMARY_REMEDY,
             ),
             None if global.pause => stopped("no member leads"),

@@ -128,8 +128,8 @@ pub async fn require_resumable(remote: &Remote, cluster: &Cluster) -> Result<(),
     patch_for(remote, cluster, false).await.map(drop)
 }
 
-/// Returns whether no member leads, and all running members still stream. Their primary then runs without its agent, which nothing fences
-/// in a pause.
+/// Returns whether no member leads, and all running members still stream. Their primary may then run without its agent, which nothing
+/// fences in a pause. Standbys also seem to stream from a lost host, until `wal_receiver_timeout`.
 pub fn has_unmanaged_primary(cluster: &Cluster) -> bool {
     let members = cluster.members.iter().map(|it| &it.data);
     let mut running = members
@@ -142,7 +142,7 @@ pub fn has_unmanaged_primary(cluster: &Cluster) -> bool {
 }
 
 /// What an operator must do if [`has_unmanaged_primary`].
-pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent, or stop its PostgreSQL, before you run `primacy resume`. Otherwise a standby is promoted, and two primaries run.";
+pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent, or make sure that its PostgreSQL or its host is down, before you run `primacy resume`. Otherwise a standby is promoted, and two primaries run.";
 
 /// Returns the members whose agents have not published the pause. A key without a lease is a copy from another store, and has no agent.
 pub fn unaware(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {

@@ -78,7 +78,7 @@ async fn abandon(
 /// Asks only at a terminal, because scripts that were written for Patroni expect no question.
 async fn warn_of_split_brain(context: &mut Context, cluster: &Cluster) -> Result<(), Failure> {
     if has_unmanaged_primary(cluster) {
-        context.warn(format!("No member leads, but the standbys still stream from a primary. {UNMANAGED_PRIMARY_REMEDY}"));
+        context.warn(format!("No member leads, but the standbys still report streaming, so their primary may be running. {UNMANAGED_PRIMARY_REMEDY}"));
         let has_terminal = context.console.is_terminal() && std::io::stdin().is_terminal();
         if has_terminal && !context.console.confirm("Resume anyway?").await? {
             refuse!("Cluster is still paused");
