@@ -15,10 +15,10 @@ const SHORTAGE: &str = "WITH backends AS (SELECT usesysid, datid FROM pg_stat_ac
     reserved AS (SELECT current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true)::int, 0) AS n) \
     SELECT convert_to(role::text, 'SQL_ASCII'), convert_to(database::text, 'SQL_ASCII'), free FROM ( \
         SELECT NULL::name, NULL::name, current_setting('max_connections')::int - n - (SELECT count(*) FROM backends), greatest($1 - n, 0) FROM reserved \
-        UNION ALL SELECT rolname, NULL, rolconnlimit - (SELECT count(*) FROM backends WHERE usesysid = pg_roles.oid), $1 \
-            FROM pg_roles WHERE rolconnlimit > 0 AND NOT rolsuper \
-        UNION ALL SELECT NULL, datname, datconnlimit - (SELECT count(*) FROM backends WHERE datid = pg_database.oid), $1 \
-            FROM pg_database WHERE datconnlimit > 0 \
+        UNION ALL SELECT rolname, NULL, rolconnlimit - used, $1 \
+            FROM (SELECT usesysid AS oid, count(*) AS used FROM backends GROUP BY 1) AS counts JOIN pg_roles USING (oid) WHERE rolconnlimit > 0 AND NOT rolsuper \
+        UNION ALL SELECT NULL, datname, datconnlimit - used, $1 \
+            FROM (SELECT datid AS oid, count(*) AS used FROM backends GROUP BY 1) AS counts JOIN pg_database USING (oid) WHERE datconnlimit > 0 \
     ) AS limits (role, database, free, reserve) WHERE free <= reserve ORDER BY free DESC";
 
 /// A limit of connections that is nearly reached. Without a role and a database, it is `max_connections`.
