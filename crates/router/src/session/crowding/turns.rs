@@ -1,10 +1,11 @@
 //! Lets readers log in on the primary in turns, and writers wait for them, while a connection limit is nearly reached.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
-use tokio::time::sleep;
+use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, Error};
 
 use super::limit::Limit;
@@ -18,6 +19,9 @@ const TURN_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of readers that log in on the primary at a time. Each has counted the free connections without the others.
 const MAX_READER_LOGINS: usize = 4;
 
+/// Maximum time for which a reader's login holds up the others. It may be waiting for a lock on its database.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Time after a refusal for which a writer counts as waiting. It tries again within half of that.
 const WRITER_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -26,26 +30,36 @@ type Login = (Vec<u8>, Vec<u8>);
 
 /// The readers that wait to log in on the primary, in the order of their arrival, and the writers that come before them.
 pub(in crate::session) struct ReaderQueue {
-    logins: Semaphore,
-    front: Mutex<()>,
+    logins: Arc<Semaphore>,
+    front: Arc<Mutex<()>>,
     refused_writers: parking_lot::Mutex<HashMap<Login, Instant>>,
 }
 
 impl Default for ReaderQueue {
     fn default() -> Self {
         Self {
-            logins: Semaphore::new(MAX_READER_LOGINS),
-            front: Mutex::default(),
+            logins: Arc::new(Semaphore::new(MAX_READER_LOGINS)),
+            front: Arc::default(),
             refused_writers: parking_lot::Mutex::default(),
         }
     }
 }
 
 /// A reader's right to log in on the primary. It must last until the login has ended.
-pub(crate) struct ReaderTurn<'a> {
-    _login: Option<SemaphorePermit<'a>>,
-    /// Near a limit, the next reader's count must include this login.
-    _front: Option<MutexGuard<'a, ()>>,
+pub(crate) struct ReaderTurn {
+    _login: oneshot::Sender<()>,
+}
+
+impl ReaderTurn {
+    /// Keeps `guards` until the turn is dropped, but at most for [`TURN_TIMEOUT`].
+    fn holding(guards: impl Send + 'static) -> Self {
+        let (login, ended) = oneshot::channel();
+        tokio::spawn(async move {
+            let _ = timeout(TURN_TIMEOUT, ended).await;
+            drop(guards);
+        });
+        Self { _login: login }
+    }
 }
 
 impl Sessions {
@@ -55,9 +69,9 @@ impl Sessions {
         server: &Server,
         control: &Client,
         reader: &Identity,
-    ) -> Result<Result<ReaderTurn<'_>, &'static str>, Error> {
-        let login = self.readers.logins.acquire().await.ok();
-        let front = self.readers.front.lock().await;
+    ) -> Result<Result<ReaderTurn, &'static str>, Error> {
+        let login = self.readers.logins.clone().acquire_owned().await.ok();
+        let front = self.readers.front.clone().lock_owned().await;
         loop {
             let mut limits = Limit::read_all(control).await?;
             // A long queue of counts must not make the server seem silent.
@@ -67,10 +81,9 @@ impl Sessions {
             let is_used_up = |it: &&Limit| self.readers_under(it, server) + 1 >= it.free;
             match limits.iter().rfind(is_used_up) {
                 None => {
-                    return Ok(Ok(ReaderTurn {
-                        _login: login,
-                        _front: (!limits.is_empty()).then_some(front),
-                    }));
+                    // Near a limit, the next reader's count must include this login.
+                    let front = (!limits.is_empty()).then_some(front);
+                    return Ok(Ok(ReaderTurn::holding((login, front))));
                 }
                 // Other readers are about to give way. The limit of one role or database must not hold up the queue of all.
                 Some(it)
