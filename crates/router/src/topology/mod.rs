@@ -141,7 +141,7 @@ pub(crate) struct Topology {
     members: BTreeMap<String, Member>,
     selection: Option<Selection>,
     positions: Positions,
-    /// The last time at which there was a responsive primary to compare the replicas with.
+    /// The last time at which there was a responsive primary to compare the replicas with, or else the time of the first decision.
     compared_at: Option<Instant>,
 }
 
@@ -271,6 +271,7 @@ impl Topology {
 
     /// Selects the primary, and returns the orders. Call it after each event, and regularly for the time limits.
     pub(crate) fn decide(&mut self, now: Instant) -> Plan {
+        self.compared_at.get_or_insert(now);
         self.expire_claims(now);
         self.select(now);
         self.end_lost_replicas(now);
@@ -398,13 +399,10 @@ impl Topology {
                 && !self.is_foreign(name);
             is_usable.then_some((name, run.lags))
         });
-        let (current, mut behind): (Vec<_>, Vec<_>) =
+        let (current, behind): (Vec<_>, Vec<_>) =
             usable.partition(|(_, lags)| *lags == Some(false));
-        let awaits_primary = (self.compared_at).is_some_and(|at| now < at + STALE_READS_DELAY);
-        if awaits_primary {
-            behind.retain(|(_, lags)| lags.is_none());
-        }
-        let chosen = match current.is_empty() && (self.primary().is_none() || !awaits_primary) {
+        let awaits_primary = (self.compared_at).is_none_or(|at| now < at + STALE_READS_DELAY);
+        let chosen = match current.is_empty() && !awaits_primary {
             true => behind,
             false => current,
         };
