@@ -411,6 +411,10 @@ async fn take_part(
                     && local.status(&member).await.is_running;
                 Ok(if streams || cluster.is_led_by(name) {
                     Probe::Ready(())
+                } else if member.data.pause && member.data.state == Some(State::Stopped) {
+                    Probe::Waiting(
+                        "the cluster is paused, so the agent waits for `primacy resume`".into(),
+                    )
                 } else {
                     Probe::Waiting(member.data.problems.first().map_or_else(
                         || format!("{} are here", size_of(local.data_dir())),
