@@ -59,7 +59,7 @@ pub(crate) struct Store {
     initialize: Option<Keyed<String>>,
     pub(crate) config: Option<Keyed<Map<String, Value>>>,
     pub(crate) leader: Option<Keyed<NodeId>>,
-    members: BTreeMap<String, Keyed<MemberData>>,
+    pub(crate) members: BTreeMap<String, Keyed<MemberData>>,
     pub(crate) status: Status,
     /// The branch of the position in `/status`.
     pub(crate) status_of: Branch,

@@ -23,7 +23,10 @@ fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
     let data = view.member(&World::name(node)).map(|it| &it.data);
     let published = data.and_then(|it| it.timeline.zip(it.xlog_location));
     let disk = &world.servers[node].disk;
+    // A former primary publishes its doubt only when it sees that no member leads.
+    let stored = world.store.members.get(World::name(node).as_str());
     published == runs(world, node).then(|| (world.reported_timeline(node), Lsn(disk.flushed)))
+        && data.map(|it| it.may_have_diverged) == stored.map(|it| it.value.may_have_diverged)
 }
 
 fn runs(world: &World, node: NodeId) -> bool {
