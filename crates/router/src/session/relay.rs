@@ -102,11 +102,12 @@ impl Session {
             {
                 return Poll::Ready(Stop::Pass);
             }
-            if matches!(phase, Phase::Busy | Phase::InTransaction)
-                && self.port == Port::Read
-                && evicted.as_mut().poll(cx).is_ready()
-            {
-                return Poll::Ready(Stop::Evicted);
+            while self.port == Port::Read && evicted.as_mut().poll(cx).is_ready() {
+                // The transaction that was meant may just have ended.
+                if self.router.sessions.is_slow(&entry) {
+                    return Poll::Ready(Stop::Evicted);
+                }
+                evicted.set(entry.evicted.notified());
             }
             while phase == Phase::Idle && !is_holding && visited.as_mut().poll(cx).is_ready() {
                 if let Some(visit) = entry.visit.lock().take() {

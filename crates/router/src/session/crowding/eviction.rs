@@ -45,8 +45,12 @@ impl Sessions {
         }
     }
 
+    pub(in crate::session) fn is_slow(&self, entry: &Entry) -> bool {
+        entry.age(self.millis(Instant::now())) >= Some(EVICTION_DELAY)
+    }
+
     fn evict_if_slow(&self, entry: &Entry) {
-        if entry.age(self.millis(Instant::now())) >= Some(EVICTION_DELAY) {
+        if self.is_slow(entry) {
             entry.evicted.notify_waiters();
         }
     }
