@@ -52,6 +52,7 @@ impl ProblemKind {
                 | Self::LostCommits
                 | Self::RouterLoginRefused
                 | Self::RouterLost
+                | Self::RouterNoWrites
                 | Self::SlotDiverged
                 | Self::SlotExpired
                 | Self::StoppedExternally
