@@ -16,7 +16,7 @@ use super::scram::{self, ClientExchange};
 use super::secret::Secret;
 use super::startup::{self, Replication};
 use super::{Backend, Failure, Identity, Logins, request, set_options};
-use crate::routes::{Server, Target};
+use crate::routes::{Port, Server, Target};
 use crate::socket::Socket;
 use crate::wire;
 
@@ -59,8 +59,11 @@ async fn open(
     target: &Target,
 ) -> io::Result<(Socket, Option<Vec<u8>>)> {
     let stream = connect(&target.server).await?;
-    // Dropping the socket resets it, so that nothing in its queue reaches a deposed primary later.
-    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+    // Dropping a writer's socket resets it, so that nothing in its queue reaches a deposed primary later. A reader leaves its server during
+    // an interruption of the network, and the kernel repeats only an orderly close. Without that, the backend would stay for hours.
+    if identity.port == Port::Primary {
+        socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+    }
     Ok(if logins.encrypts(identity) {
         let tls = logins.tls.read().servers.clone();
         let encrypted = tls.request_tls(&target.server.host, stream).await?;

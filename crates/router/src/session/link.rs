@@ -22,7 +22,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Link {
     pub(super) server: Arc<Server>,
-    /// Dropping it resets the connection, so that nothing reaches a deposed primary later.
+    /// Dropping it resets a writer's connection, so that nothing reaches a deposed primary later.
     pub(super) socket: Socket,
     pub(super) orders: watch::Receiver<Order>,
     pub(super) key: Vec<u8>,
