@@ -39,20 +39,15 @@ impl Sessions {
             if entry.program.key.port == Port::Read
                 && entry.is_on(server)
                 && entry.process_id().is_some_and(|it| blockers.contains(&it))
+                && self.is_slow(entry)
             {
-                self.evict_if_slow(entry);
+                entry.evicted.notify_waiters();
             }
         }
     }
 
     pub(in crate::session) fn is_slow(&self, entry: &Entry) -> bool {
         entry.age(self.millis(Instant::now())) >= Some(EVICTION_DELAY)
-    }
-
-    fn evict_if_slow(&self, entry: &Entry) {
-        if self.is_slow(entry) {
-            entry.evicted.notify_waiters();
-        }
     }
 
     /// Makes the readers on a server give way to writers whenever it is the primary. It never returns.
@@ -77,12 +72,19 @@ impl Sessions {
                     continue;
                 }
                 let (entries, now) = (self.entries.lock(), Instant::now());
-                for entry in entries.values().filter(|it| limit.has_reader(it, server)) {
+                let readers = entries.values().filter(|it| limit.has_reader(it, server));
+                for entry in readers.clone() {
                     requests.push(entry.request_visit(now, Purpose::GiveWay { closes }));
-                    // A query ends by itself, but an idle transaction could lock out the writers of another router for good.
-                    if closes && (is_needed || entry.phase() == Phase::InTransaction) {
-                        self.evict_if_slow(entry);
-                    }
+                }
+                // An idle transaction could lock out the writers of another router for good. A query ends by itself, so one connection
+                // is freed at a time, and the least work is lost.
+                let slow = readers.filter(|it| closes && self.is_slow(it));
+                let (idle, busy): (Vec<_>, Vec<_>) =
+                    slow.partition(|it| it.phase() == Phase::InTransaction);
+                let youngest = busy.into_iter().min_by_key(|it| it.age(self.millis(now)));
+                let query = youngest.filter(|_| is_needed && idle.is_empty());
+                for entry in idle.into_iter().chain(query) {
+                    entry.evicted.notify_waiters();
                 }
             }
         }
