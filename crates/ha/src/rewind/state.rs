@@ -124,7 +124,9 @@ impl Divergence {
         }
     }
 
+    /// The server may write WAL and die before the agent sees it as a primary.
     pub(crate) fn promoted(&mut self) {
+        self.former_primary = true;
         self.state = RewindState::Initial;
     }
 
