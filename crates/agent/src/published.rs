@@ -52,8 +52,8 @@ pub struct StatusSnapshot {
     pub configured_tags: Tags,
     /// The rows of the server may differ from the leader's, so it must serve no reads.
     pub may_have_diverged: bool,
-    /// The server has less WAL than it has confirmed before.
-    pub has_lost_wal: bool,
+    /// See [`primacy_ha::Machine::may_have_lost_wal`].
+    pub may_have_lost_wal: bool,
     /// See [`primacy_ha::Machine::is_former_primary`].
     pub is_former_primary: bool,
     /// See [`primacy_ha::Memory::handovers`].

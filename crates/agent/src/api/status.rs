@@ -185,7 +185,8 @@ impl<'a> Status<'a> {
         positions.replayed_timestamp = replayed_time(wal);
         positions.paused = wal.replay_paused;
         primacy_ha::Replay::of(wal, self.published.replay.current.rates).add_to(&mut positions);
-        positions.replaying_local_wal = wal.is_replaying_local_wal || self.published.has_lost_wal;
+        positions.replaying_local_wal =
+            wal.is_replaying_local_wal || self.published.may_have_lost_wal;
         let writer = self.published.wal_writer.clone();
         positions.written_by = writer
             .filter(|it| self.timeline == Some(it.1))

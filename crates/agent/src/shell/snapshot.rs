@@ -58,7 +58,7 @@ impl Shell {
                 site: effective.local.site.clone(),
                 configured_tags: effective.local.tags.published(),
                 may_have_diverged: memory.divergence.suspicion().is_some(),
-                has_lost_wal: machine.has_lost_wal(),
+                may_have_lost_wal: machine.may_have_lost_wal(),
                 is_former_primary: machine.is_former_primary(),
                 handovers: memory.handovers,
                 replay: memory.replay,

@@ -261,7 +261,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         api_url: None,
         conn_url: None,
         may_have_diverged: observation.diverged,
-        has_lost_wal: false,
+        may_have_lost_wal: true,
         is_former_primary: false,
         handovers: 0,
         replay: Default::default(),

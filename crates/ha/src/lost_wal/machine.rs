@@ -34,6 +34,11 @@ impl Machine {
         self.memory.own_wal.lost.is_some()
     }
 
+    /// Also returns true until a new agent has first compared the local WAL with the store. Other members must not count its vote.
+    pub fn may_have_lost_wal(&self) -> bool {
+        self.has_lost_wal() || !self.memory.own_wal.is_compared
+    }
+
     /// Updates the finding that this member has lost WAL.
     pub(crate) fn note_lost_wal(&mut self, now: Moment) {
         let Some(view) = &self.view else { return };
@@ -42,7 +47,9 @@ impl Machine {
         let is_over =
             is_chosen || self.global.standby_cluster.is_some() || self.has_caught_up(view);
         let is_published = self.has_published_timeline(view);
+        let is_compared = self.job.is_none() && self.wal_end().is_some();
         let own = &mut self.memory.own_wal;
+        own.is_compared |= is_compared;
         own.promoted_from
             .take_if(|_| is_published || !view.is_led_by(&self.local.name) && !view.is_unlocked());
         own.first_view_at.get_or_insert(now);

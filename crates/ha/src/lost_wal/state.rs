@@ -15,6 +15,8 @@ pub struct OwnWal {
     pub(super) promoted_from: Option<Timeline>,
     /// When this agent first read the store. After a boot of all hosts, the standbys start no earlier.
     pub(super) first_view_at: Option<Moment>,
+    /// This agent has compared the end of the local WAL with the store at least once.
+    pub(super) is_compared: bool,
 }
 
 impl OwnWal {

@@ -286,7 +286,7 @@ impl World {
             in_recovery: !wal.is_primary(),
             position: wal.position(),
             is_replaying_local_wal: wal.is_replaying_local_wal
-                || self.machine(peer).is_some_and(Machine::has_lost_wal),
+                || self.machine(peer).is_some_and(Machine::may_have_lost_wal),
             replay: primacy_ha::Replay::of(
                 &wal,
                 self.machine(peer)

@@ -51,7 +51,7 @@ pub(super) fn replica() -> StatusSnapshot {
         site: None,
         configured_tags: Default::default(),
         may_have_diverged: false,
-        has_lost_wal: false,
+        may_have_lost_wal: false,
         is_former_primary: false,
         handovers: 0,
         replay: Default::default(),
