@@ -70,9 +70,17 @@ impl World {
                 sync.is_none_or(|it| it.has_member(&World::name(*node))) && self.is_intact(*node)
             })
             .collect();
-        let has_candidate = voters
-            .iter()
-            .any(|node| !self.nodes[*node].tags.nofailover());
+        // A member outside `/failsafe` waits until all members in it run as standbys, which one without usable data never does.
+        let can_run =
+            |node: NodeId| self.servers[node].disk.valid && !self.servers[node].disk.half_rewound;
+        let failsafe = &self.store.failsafe;
+        let mut listed = failsafe.keys().filter_map(|name| World::node_of(name));
+        let admits_others = listed.all(can_run);
+        let has_candidate = voters.iter().any(|node| {
+            !self.nodes[*node].tags.nofailover()
+                && can_run(*node)
+                && (admits_others || failsafe.contains_key(World::name(*node).as_str()))
+        });
         let has_votes = voters.len() > sync.map_or(0, |it| it.quorum as usize);
         (self.has_reverted_disk() || self.primary_that_has_lost_wal().is_some())
             && !(has_candidate && has_votes)

@@ -66,7 +66,7 @@ pub(crate) struct Store {
     failover: Option<Keyed<String>>,
     pub(crate) sync: Option<SyncState>,
     history: Option<History>,
-    failsafe: BTreeMap<MemberName, String>,
+    pub(crate) failsafe: BTreeMap<MemberName, String>,
     pub(crate) upgrade: Option<Keyed<UpgradeRecord>>,
     leases: BTreeMap<LeaseId, Lease>,
     next: u64,
