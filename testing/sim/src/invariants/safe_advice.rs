@@ -24,9 +24,12 @@ fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
     let published = data.and_then(|it| it.timeline.zip(it.xlog_location));
     let disk = &world.servers[node].disk;
     // A former primary publishes its doubt only when it sees that no member leads.
+    let doubts = data.map(|it| it.may_have_diverged);
     let stored = world.store.members.get(World::name(node).as_str());
+    let agent = world.nodes[node].agent.as_ref();
     published == runs(world, node).then(|| (world.reported_timeline(node), Lsn(disk.flushed)))
-        && data.map(|it| it.may_have_diverged) == stored.map(|it| it.value.may_have_diverged)
+        && doubts == stored.map(|it| it.value.may_have_diverged)
+        && agent.is_none_or(|it| !it.reports_doubt || doubts == Some(true))
 }
 
 fn runs(world: &World, node: NodeId) -> bool {

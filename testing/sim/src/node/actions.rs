@@ -157,8 +157,10 @@ impl World {
                 let leads = self
                     .machine(node)
                     .is_some_and(|machine| machine.lease() != Lease::None);
-                let agent = self.nodes[node].agent.as_mut();
-                let status = agent.and_then(|agent| agent.status.take_if(|_| leads));
+                let status = self.nodes[node].agent.as_mut().and_then(|agent| {
+                    agent.reports_doubt = data.may_have_diverged;
+                    agent.status.take_if(|_| leads)
+                });
                 self.queue(
                     task,
                     Publication::Member {
