@@ -13,14 +13,17 @@ use crate::world::{NodeId, World};
 /// Maximum time without an acknowledged commit, unless a needless failover has raised the silence timeout.
 const OUTAGE_MAX: Duration = Duration::from_secs(4);
 
+/// The same after one needless failover. The standbys then wait 3 s, so a short lease can expire before their takeover. The leader race
+/// that follows waits another 2 s for the failed member.
+const RAISED_OUTAGE_MAX: Duration = Duration::from_secs(7);
+
 /// Time for confirmations that were on their way when the host was lost.
 const IN_FLIGHT: Duration = Duration::from_millis(500);
 
 /// Time after a fault until streams have timed out, and a new leader has led for the longest `ttl`.
 pub(crate) const SETTLING: Duration = Duration::from_secs(240);
 
-/// The default of `primary_silence_timeout`. The manual says that each needless failover triples it, until an hour passes without a silence.
-const SILENCE: Duration = Duration::from_secs(1);
+/// The manual says that each needless failover triples `primary_silence_timeout`, until this time passes without a silence.
 const RAISED_FOR: Duration = Duration::from_secs(3600);
 
 /// The failovers from a leader that was alive, for which the members may still wait longer.
@@ -57,7 +60,10 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     {
         world.needless.count = 0;
     }
-    let limit = OUTAGE_MAX + 2 * SILENCE * world.needless.count.min(1);
+    let limit = match world.needless.count {
+        0 => OUTAGE_MAX,
+        _ => RAISED_OUTAGE_MAX,
+    };
     if !is_lost || lasts <= limit || world.synchronous_mode() == SynchronousMode::Off {
         return;
     }
