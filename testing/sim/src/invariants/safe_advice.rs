@@ -5,6 +5,7 @@ use primacy_ha::Advice;
 use primacy_model::{Cluster, Lsn};
 
 use super::Invariant;
+use crate::history::Branch;
 use crate::world::{NodeId, World};
 
 /// Returns the advice of this member, if the keys that it has read describe the running members as they are now.
@@ -42,16 +43,20 @@ pub(crate) fn check(world: &mut World, advice: &Advice) {
     let Some(candidate) = World::node_of(&choice.candidate) else {
         return;
     };
+    let is_named = |node| (choice.different.iter()).any(|name| World::node_of(name) == Some(node));
     let lost = (0..world.nodes.len())
         .filter(|node| runs(world, *node))
         .find_map(|node| {
-            let is_named = (choice.different.iter()).any(|name| World::node_of(name) == Some(node));
-            let mut acknowledged = world.clients.acknowledged.iter().filter(|_| !is_named);
+            let mut acknowledged = (world.clients.acknowledged.iter()).filter(|_| !is_named(node));
             let unnamed = acknowledged
                 .find_map(|(branch, end)| world.given_up(node, candidate, (*branch, *end)));
             Some((node, world.first_given_up(node, candidate).or(unnamed)?))
         });
     if let Some((node, (branch, end))) = lost {
+        if is_named(node) && has_left_twin(world, candidate, branch) {
+            let why = "a named member has repeated the number of an earlier timeline";
+            return world.excused(Invariant::SafeAdvice, why);
+        }
         let text = format!(
             "the advice loses what {} has of branch {branch}, acknowledged up to {end:X}: {}; {}",
             World::name(node),
@@ -60,4 +65,13 @@ pub(crate) fn check(world: &mut World, advice: &Advice) {
         );
         world.violate(Invariant::SafeAdvice, text);
     }
+}
+
+/// Returns whether the member has continued from another timeline with the number of `branch`. Until the primary of `branch` has
+/// published its timeline, the keys show that primary as a diverged member of the past.
+fn has_left_twin(world: &World, node: NodeId, branch: Branch) -> bool {
+    let disk = &world.servers[node].disk;
+    let number = world.history.timeline(branch);
+    let twin = (world.history).on_timeline((disk.branch, disk.flushed), number);
+    twin.is_some_and(|(twin, _)| twin != branch && twin != disk.branch)
 }
