@@ -25,6 +25,10 @@ use crate::{RaftClient, RaftConfig};
 impl TestGroup {
     /// Starts a host that is not a member yet.
     async fn start_new(&mut self) -> usize {
+        // A member that restarts from now on lists one more partner. A member of a group that is less than a second old would still refuse it.
+        for node in self.nodes.iter().flatten() {
+            node.core().announce_group();
+        }
         let more = TestGroup::new(1);
         self.dirs.extend(more.dirs);
         self.addrs.extend(more.addrs);
