@@ -19,7 +19,7 @@ use primacy_model::{
     Lsn, MemberData, MemberName, Role, State, Status, SyncState, SystemIdentifier, Version,
 };
 use primacy_testkit::kubernetes::KubernetesCluster;
-use primacy_testkit::relay::{self, relay};
+use primacy_testkit::relay::{self, relay_selected};
 use primacy_testkit::wait_until;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -387,7 +387,11 @@ async fn a_slow_store_is_waited_for() {
 async fn lost_answers() {
     let pods = Pods::start().await.unwrap();
     let cut = Arc::new(AtomicBool::new(false));
-    let address = relay(pods.cluster.address(), cut.clone()).await.unwrap();
+    // A client without an open connection could otherwise not complete a handshake, and would know that it has sent nothing.
+    let follows_client_hello = |bytes: &[u8]| bytes[0] != 0x16;
+    let address = relay_selected(pods.cluster.address(), cut.clone(), follows_client_hello)
+        .await
+        .unwrap();
     let token = pods.cluster.token(None).await.unwrap();
     let kubeconfig = pods
         .cluster
@@ -421,7 +425,10 @@ async fn lost_answers() {
     let renewal = deaf
         .renew_leader(&pg1, &lease, None, |_| false, brief())
         .await;
-    assert!(renewal.is_err_and(|error| error.is_unknown()));
+    assert!(
+        renewal.as_ref().is_err_and(|error| error.is_unknown()),
+        "{renewal:?}"
+    );
     let written = deaf.write_failover("{}", Expected::Anything, brief()).await;
     assert!(written.is_err());
     cut.store(false, Ordering::SeqCst);
