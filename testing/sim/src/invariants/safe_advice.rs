@@ -24,13 +24,13 @@ fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
     let data = view.member(&World::name(node)).map(|it| &it.data);
     let published = data.and_then(|it| it.timeline.zip(it.xlog_location));
     let disk = &world.servers[node].disk;
-    // A former primary publishes its doubt only when it sees that no member leads.
+    // A former primary publishes its doubt only at the end of a pass in which it has seen that no member leads.
     let doubts = data.map(|it| it.may_have_diverged);
     let stored = world.store.members.get(World::name(node).as_str());
     let agent = world.nodes[node].agent.as_ref();
     published == runs(world, node).then(|| (world.reported_timeline(node), Lsn(disk.flushed)))
         && doubts == stored.map(|it| it.value.may_have_diverged)
-        && agent.is_none_or(|it| !it.reports_doubt || doubts == Some(true))
+        && agent.is_none_or(|it| published.is_none() || it.leaderless_doubt == doubts)
 }
 
 fn runs(world: &World, node: NodeId) -> bool {

@@ -158,7 +158,8 @@ impl World {
                     .machine(node)
                     .is_some_and(|machine| machine.lease() != Lease::None);
                 let status = self.nodes[node].agent.as_mut().and_then(|agent| {
-                    agent.reports_doubt = data.may_have_diverged;
+                    let view = agent.machine.view().filter(|(it, _)| it.is_unlocked());
+                    agent.leaderless_doubt = view.map(|_| data.may_have_diverged);
                     agent.status.take_if(|_| leads)
                 });
                 self.queue(

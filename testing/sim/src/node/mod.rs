@@ -118,8 +118,8 @@ pub(crate) struct Agent {
     tasks: Vec<tasks::Task>,
     /// Goes with the member key, if that follows in the same step.
     status: Option<Status>,
-    /// `may_have_diverged` in the last member key that the machine has queued. The store may not have that key yet.
-    pub(crate) reports_doubt: bool,
+    /// `may_have_diverged` in the last member key that the machine has queued, if it saw no leader then. The store may not have that key yet.
+    pub(crate) leaderless_doubt: Option<bool>,
     watched: Option<PostmasterIdentity>,
     fence_order: FenceOrder,
     pub(crate) cancelled: bool,

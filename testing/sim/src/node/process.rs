@@ -47,7 +47,7 @@ impl World {
             leases: Leases::new(SimulatedKeys::new(task, self.plan.two_writes)).into(),
             tasks: Vec::new(),
             status: None,
-            reports_doubt: false,
+            leaderless_doubt: None,
             watched: None,
             fence_order: FenceOrder::Disarm,
             cancelled: false,
