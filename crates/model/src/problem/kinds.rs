@@ -207,7 +207,7 @@ kinds! {
         => "Synchronize the clocks of all hosts with NTP.";
     Overloaded "member.overloaded" Warning:
         "Within the last minute, a member's CPU was so overloaded that a query of its agent timed out, or that the leader renewed its lock late. If the lock expires, the cluster fails over. After a late renewal, the agent skips the tests of `primacy check` to save CPU time."
-        => "Limit the number of concurrent queries. If the leader renews its lock late, also set `LimitNICE=-15` in the agent's systemd unit, so that the agent can raise its own priority, or raise `ttl`.";
+        => "Limit the number of concurrent queries. If the leader renews its lock late, either raise `ttl`, or set `LimitNICE=-15` in the agent's systemd unit, which allows the agent to raise its own CPU priority.";
     Promised "member.promised" Warning:
         "The leader has reported that it cannot reach the DCS, and this member has promised not to become the leader for one `ttl`. Such promises let the primary keep accepting writes without the DCS, but they delay a failover until they expire."
         => "Repair the leader's connection to the DCS. If that connection has not failed, another client may have requested the promise: protect the REST API, for example with `restapi.authentication`.";
@@ -219,7 +219,7 @@ kinds! {
         => "To discard all commits after the target, run `primacy failover --candidate MEMBER` with this member before you start the other members. To keep those commits, start the other members instead, which undoes the recovery.";
     LostCommits "member.lost-commits" Warning:
         "A member had commits that the current leader is missing, and applications may have seen those commits succeed. The agent saved them to a directory before it rewound or reinitialized the member. The problem is reported until you remove that directory, or until the agent removes it after `postgresql.salvage.keep` (30 days by default)."
-        => "Run `primacy check`, which names the directory and a command that loads the saved rows into a new schema. On that member's host, run the command as `postgres` in that directory. Copy the rows that you need from the new schema into your tables, and then remove the directory.";
+        => "Run `primacy check`, which names the directory and a command that loads the saved rows into a new schema. On that member's host, run the command as `postgres` in that directory. Copy the rows that you need from the schema that the command has created into your tables, and then remove the directory.";
     StepFails "member.step-fails" Warning:
         "An action of the agent, such as a promotion or a change of PostgreSQL's configuration, keeps failing. On the leader this is critical, unless the action only concerns replication slots, the failover history, or the repair of a configuration file that someone has changed."
         => "Run `primacy check`, which shows the error. Fix its cause, and the agent retries automatically.";
@@ -458,7 +458,7 @@ kinds! {
         "After a failover, HAProxy would not send clients to the new primary. Only `primacy check --haproxy FILE` finds this problem."
         => "Fix the section of HAProxy's configuration that the command names. The section needs a `bind` line, `mode tcp`, `option httpchk OPTIONS /primary`, and a `server` line with `check port` for each member that may become the leader.";
     ProxySessions "haproxy.sessions" Warning:
-        "After a failover, HAProxy would keep sessions with the failed primary open, so their clients could hang. The problem is also reported if HAProxy would miss a failover while clients use all connections that its global `maxconn` allows. Only `primacy check --haproxy FILE` finds this problem."
+        "After a failover, HAProxy would keep sessions with the failed primary open, so their clients could hang. The problem is also reported if clients could use up HAProxy's global `maxconn`, because HAProxy would then not notice a failover. Only `primacy check --haproxy FILE` finds this problem."
         => "Add `on-marked-down shutdown-sessions` to the `server` lines of the section that the command names. If the message is about `maxconn`, raise the global `maxconn` above the sum of the sections' `maxconn` values.";
     ProxySlow "haproxy.slow" Warning:
         "HAProxy's health checks would add more than 3 s of downtime to a failover. Only `primacy check --haproxy FILE` finds this problem, and it does not affect the command's exit status."
