@@ -295,7 +295,7 @@ impl Facts<'_> {
         } else if self.is_demoted {
             // The message about the DCS may have been sent while the primary was still writing.
             let text = format!(
-                "{} was the primary, and has stopped accepting writes, because it cannot reach the DCS",
+                "{} was the primary, and has stopped accepting writes. It cannot reach the DCS, so it does not know whether another member is the leader",
                 self.me
             );
             problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
