@@ -237,7 +237,11 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
             None => stopped(FAILING_OVER),
         };
     };
-    let Some(document) = documents.get(leader)? else {
+    // The leader probably runs, but was not asked or is hidden from this host.
+    let Some(response) = documents.get(leader) else {
+        return of_routers(documents, &[]);
+    };
+    let Some(document) = response else {
         let happening = format!("the leader {leader} does not respond");
         return match documents.values().any(Option::is_some) {
             true if !global.pause => doubtful(
@@ -339,35 +343,14 @@ fn of_primary(
     if let Evidence::Refuted(reason) = evidence {
         return Err(Incident::new(Writes::Failing, reason, repair));
     }
-    // A router that cannot reach the primary's host reports to the other agents.
-    let reports = documents
-        .values()
-        .flatten()
-        .filter_map(|it| it.problem(ProblemKind::RouterNoWrites))
-        .collect_vec();
     // Of the expired credentials, only a router's certificate has a subject.
     let expired = document
         .problems
         .iter()
         .filter(|it| it.is(ProblemKind::Expired));
     let expired = expired.flat_map(|it| &it.subjects).collect_vec();
-    let expiry = |writes, router: &String| {
-        let happening = format!("the certificate of router {router} has expired");
-        Incident::new(writes, happening, "Renew it.")
-    };
-    if let Some(first) = reports.first() {
-        let routers = reports
-            .iter()
-            .flat_map(|it| &it.subjects)
-            .unique()
-            .join(" and ");
-        let writes = Writes::StoppedFor(routers);
-        return Err(
-            match first.subjects.iter().find(|it| expired.contains(it)) {
-                Some(router) => expiry(writes, router),
-                None => Incident::new(writes, first.text.as_str(), REPAIR_ROUTER),
-            },
-        );
+    if let Some(incident) = of_routers(documents, &expired) {
+        return Err(incident);
     }
     if has_silent_standbys(document, documents) {
         let happening = format!("no synchronous standby of {name} responds");
@@ -388,6 +371,30 @@ fn of_primary(
         Evidence::Confirmed => Writes::On(name.clone()),
         Evidence::Refuted(_) | Evidence::Unknown => Writes::Untested(name.clone()),
     })
+}
+
+/// Returns the incident if routers cannot use the primary. A router that cannot reach the primary's host reports to the other agents.
+/// `expired` has the routers whose certificates have expired.
+fn of_routers(documents: &Documents<'_>, expired: &[&String]) -> Option<Incident> {
+    let reports = documents
+        .values()
+        .flatten()
+        .filter_map(|it| it.problem(ProblemKind::RouterNoWrites))
+        .collect_vec();
+    let first = reports.first()?;
+    let mut routers = reports.iter().flat_map(|it| &it.subjects).unique();
+    let writes = Writes::StoppedFor(routers.join(" and "));
+    Some(
+        match first.subjects.iter().find(|it| expired.contains(it)) {
+            Some(router) => expiry(writes, router),
+            None => Incident::new(writes, first.text.as_str(), REPAIR_ROUTER),
+        },
+    )
+}
+
+fn expiry(writes: Writes, router: &str) -> Incident {
+    let happening = format!("the certificate of router {router} has expired");
+    Incident::new(writes, happening, "Renew it.")
 }
 
 /// Returns whether a primary's synchronous standbys are all silent. Their connections outlast a lost host.

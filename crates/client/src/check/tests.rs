@@ -758,6 +758,21 @@ fn the_first_line_says_whether_writes_work() {
 }
 
 #[test]
+fn a_standby_reports_a_routers_outage_if_the_leader_is_hidden() {
+    let cluster = cluster();
+    let problem = Problem::new(ProblemKind::RouterNoWrites, "pg2", "timeout").about("r:5432");
+    for (problems, expected) in [
+        (json!([]), None),
+        (json!([problem]), Some(Writes::StoppedFor("r:5432".into()))),
+    ] {
+        let standby = StatusDocument::from_json(&json!({"problems": problems}));
+        let documents = [(&cluster.members[1].name, Some(&standby))].into();
+        let incident = Incident::of(Some(&cluster), &documents);
+        assert_eq!(incident.map(|it| it.writes), expected);
+    }
+}
+
+#[test]
 fn a_switchover_is_advised_only_for_a_disk_that_the_standbys_do_not_share() {
     let cluster = cluster();
     let problem = Problem::new(ProblemKind::CannotWrite, "pg1", "an error");
