@@ -14,7 +14,10 @@ use primacy_model::{
 
 use crate::global_config;
 use crate::long_operation::LongOperation;
-use crate::operations::pause::{UNMANAGED_PRIMARY_REMEDY, has_unmanaged_primary, rekeyed_leader};
+use crate::operations::pause::{
+    CLOSED_STORE_REMEDY, UNMANAGED_PRIMARY_REMEDY, closed_store, has_unmanaged_primary,
+    rekeyed_leader,
+};
 
 const WAIT: &str = "Wait. If it lasts, `primacy why` prints the reason.";
 const FAILING_OVER: &str = "a failover is in progress";
@@ -200,6 +203,9 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
     };
     let doubtful =
         |happening: &str, remedy| Some(Incident::new(Writes::Doubtful, happening, remedy));
+    if let Some(happening) = closed_store(cluster) {
+        return doubtful(&happening, CLOSED_STORE_REMEDY);
+    }
     let is_silent = |name: &MemberName| documents.get(name).is_none_or(Option::is_none);
     if let Some(former) = rekeyed_leader(cluster).filter(|it| is_silent(&it.name)) {
         let happening = format!(

@@ -758,6 +758,17 @@ fn the_first_line_says_whether_writes_work() {
 }
 
 #[test]
+fn a_store_that_a_move_has_closed_promises_no_failover() {
+    let mut cluster = cluster();
+    let placeholder = &mut cluster.members[0].data.extra;
+    placeholder.insert("stands_for".into(), json!("pg9"));
+    let report = judge(&facts(&cluster, [0, 9, 9]), None);
+    let expected = "has given its leader lock to the placeholder pg1";
+    assert!(matches!(&report.failover, Failover::Fails(why) if why.ends_with(expected)));
+    assert!(report.incident.unwrap().headline().contains(expected));
+}
+
+#[test]
 fn a_standby_reports_a_routers_outage_if_the_leader_is_hidden() {
     let cluster = cluster();
     let problem = Problem::new(ProblemKind::RouterNoWrites, "pg2", "timeout").about("r:5432");

@@ -9,6 +9,7 @@ use super::downtime::whole_seconds;
 use super::findings::is_superseded;
 use super::{Facts, Failover, Report, causes, distinct_routers};
 use crate::long_operation::{Kind, LongOperation};
+use crate::operations::pause::closed_store;
 use crate::operations::switchover::hang_advice;
 
 /// The critical problems with which a member would not take the leader lock, finish its promotion, or commit afterwards.
@@ -217,10 +218,12 @@ impl Facts<'_> {
         obstacle.map_or(Ok(candidate), Err)
     }
 
-    /// Returns the leader, unless it is stopping, or an `operation` prevents its replacement.
+    /// Returns the leader, unless it is stopping or only a placeholder, or an `operation` prevents its replacement.
     fn steady_leader(&self, operation: Option<LongOperation>) -> Result<&MemberName, String> {
-        if let Some(operation) = operation {
-            return Err(operation.advice());
+        if let Some(obstacle) =
+            (operation.map(|it| it.advice())).or_else(|| closed_store(self.cluster))
+        {
+            return Err(obstacle);
         }
         let leader = self.cluster.leader_name();
         let leader = leader.ok_or("the cluster has no leader; `primacy why` prints the reason")?;

@@ -144,6 +144,20 @@ pub fn has_unmanaged_primary(cluster: &Cluster) -> bool {
 /// What an operator must do if [`has_unmanaged_primary`].
 pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent, or make sure that its PostgreSQL or its host is down, before you run `primacy resume`. Otherwise a standby is promoted, and two primaries run.";
 
+/// Returns why no member can become the leader, if `store migrate` has closed this store. The end of a pause does not open it.
+pub fn closed_store(cluster: &Cluster) -> Option<String> {
+    let leader = cluster.leader_member()?;
+    leader.data.extra.contains_key("stands_for").then(|| {
+        format!(
+            "no member can become the leader in this DCS, because `primacy store migrate` has given its leader lock to the placeholder {}",
+            leader.name
+        )
+    })
+}
+
+/// What an operator must do in a [`closed_store`].
+pub const CLOSED_STORE_REMEDY: &str = "Complete the move, or use the configuration of the other DCS for the agents and for this command.";
+
 /// Returns the members whose agents have not published the pause. A key without a lease is a copy from another store, and has no agent.
 pub fn unaware(cluster: &Cluster) -> impl Iterator<Item = &MemberName> {
     let members = cluster.members.iter();

@@ -4,7 +4,8 @@ use primacy_client::long_operation::{LongOperation, pause_advice};
 use primacy_client::operations::Status;
 use primacy_client::operations::claim;
 use primacy_client::operations::pause::{
-    UNMANAGED_PRIMARY_REMEDY, has_unmanaged_primary, require_resumable,
+    CLOSED_STORE_REMEDY, UNMANAGED_PRIMARY_REMEDY, closed_store, has_unmanaged_primary,
+    require_resumable,
 };
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
@@ -60,6 +61,12 @@ async fn abandon(
 ) -> Result<(), Failure> {
     claim::abandon(remote, target, name).await?;
     let cluster = remote.read(target).await?;
+    if let Some(obstacle) = closed_store(&cluster) {
+        context.fail_if_strict("no failover is possible in this DCS");
+        return context.print(format!(
+            "The operation is abandoned, but {obstacle}. {CLOSED_STORE_REMEDY}"
+        ));
+    }
     if global_config(&cluster).pause {
         let advice = pause_advice(&cluster);
         context.fail_if_strict("the cluster is still paused");
