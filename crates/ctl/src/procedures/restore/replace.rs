@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use primacy_client::long_operation::{Kind, pause_advice};
 use primacy_client::operations::claim;
 use primacy_client::{global_config, operations};
-use primacy_model::{Cluster, Member, Timeline, readable_size};
+use primacy_model::{Cluster, Member, MemberName, Timeline, readable_size};
 use primacy_net::Method;
 use primacy_postgres::backup::{
     Directories, Places, Presence, RestorePlan, RestoredCopy, tablespaces,
@@ -279,10 +279,9 @@ impl Replacement<'_> {
                 Step::Follow => break,
             }
         }
-        let timeline = self.new_timeline().await?;
+        let (leader, timeline) = self.new_timeline().await?;
         self.progress.step(format!(
-            "{} leads on timeline {timeline}. Waiting for the standbys to follow.",
-            self.member.config.name
+            "{leader} leads on timeline {timeline}. Waiting for the standbys to follow."
         ));
         self.wait_for_standbys(timeline).await?;
         self.end_pause().await?;
@@ -477,9 +476,9 @@ impl Replacement<'_> {
             .await
     }
 
-    /// Returns the leader's timeline, if it descends from the restore.
-    async fn new_timeline(&mut self) -> Result<Timeline, Failure> {
-        let timeline = self
+    /// Returns the leader and its timeline, if that timeline descends from the restore.
+    async fn new_timeline(&mut self) -> Result<(MemberName, Timeline), Failure> {
+        let (leader, timeline) = self
             .progress
             .wait(Some(AGENT_TIMEOUT), async || {
                 Ok(self
@@ -495,7 +494,7 @@ impl Replacement<'_> {
             .await?
             .is_restored_after(self.marker.discarded)
         {
-            return Ok(timeline);
+            return Ok((leader, timeline));
         }
         self.marker.is_final = false;
         self.save()?;
@@ -504,12 +503,13 @@ impl Replacement<'_> {
         )
     }
 
-    async fn primary_timeline(&self) -> Result<Option<Timeline>, Failure> {
+    async fn primary_timeline(&self) -> Result<Option<(MemberName, Timeline)>, Failure> {
         let cluster = self.member.read().await?;
         let Some(leader) = cluster.leader_member() else {
             return Ok(None);
         };
-        Ok(self.member.status(leader).await.primary_timeline())
+        let timeline = self.member.status(leader).await.primary_timeline();
+        Ok(timeline.map(|it| (leader.name.clone(), it)))
     }
 
     /// Waits for every standby whose agent runs. The pause ends as soon as one of them follows.
