@@ -33,13 +33,38 @@ impl World {
         safe_advice::check(self, &advice);
         let is_calm =
             self.active.is_empty() && self.now() >= self.disturbed_at + liveness::allowed(self);
-        if is_calm && self.lacks_intact_candidates() {
-            self.excused(
-                Invariant::LeaderInTime,
-                "too few candidates have the published WAL",
-            );
+        if let Some(why) = self.reason_to_choose().filter(|_| is_calm) {
+            self.excused(Invariant::LeaderInTime, why);
             self.follow_advice(&advice);
         }
+    }
+
+    /// Returns why the manual expects the operator to choose the leader.
+    pub(crate) fn reason_to_choose(&self) -> Option<&'static str> {
+        if self.lacks_intact_candidates() {
+            return Some("too few candidates have the published WAL");
+        }
+        self.has_forgotten_takeover().then_some(
+            "the standbys of an incomplete takeover lag, and their agents have restarted",
+        )
+    }
+
+    /// Returns whether a takeover has deposed the last primary in `/sync`, and the standbys can neither lead nor vote for that primary.
+    fn has_forgotten_takeover(&self) -> bool {
+        let (Some(sync), Some(flushed)) = (&self.store.sync, &self.store.status.flushed) else {
+            return false;
+        };
+        let has_restarted = |node: NodeId| {
+            let agent = self.nodes[node].agent.as_ref();
+            agent.is_some_and(|it| it.since > self.clients.confirmed_at)
+        };
+        let mut standbys = (0..self.nodes.len()).filter(|node| {
+            let name = World::name(*node);
+            sync.has_member(&name) && name != flushed.primary.as_str()
+        });
+        sync.quorum > 0
+            && !sync.has_leader(&flushed.primary)
+            && standbys.all(|node| !self.is_intact(node) && has_restarted(node))
     }
 
     fn follow_advice(&mut self, advice: &Advice) {
@@ -62,7 +87,7 @@ impl World {
     }
 
     /// Returns whether a disk has returned, and too few of the members that may be elected have the WAL that a leader needs.
-    pub(crate) fn lacks_intact_candidates(&self) -> bool {
+    fn lacks_intact_candidates(&self) -> bool {
         let is_synchronous = self.synchronous_mode() != SynchronousMode::Off;
         let sync = (self.store.sync.as_ref()).filter(|it| is_synchronous && it.is_active());
         let voters: Vec<NodeId> = (0..self.nodes.len())

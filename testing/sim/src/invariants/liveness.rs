@@ -21,7 +21,7 @@ pub(crate) fn allowed(world: &World) -> Duration {
 pub(crate) fn deadline(world: &World, end: Instant) -> Instant {
     let reset = world.reset_at.filter(|at| *at >= end);
     let reset = reset.map(|_| allowed(world) + BOOT);
-    let needs_choice = world.chosen_at >= Some(end) || world.lacks_intact_candidates();
+    let needs_choice = world.chosen_at >= Some(end) || world.reason_to_choose().is_some();
     let choice = needs_choice.then(|| allowed(world) + OPERATOR_INTERVAL);
     end + allowed(world) + reset.unwrap_or_default() + choice.unwrap_or_default()
 }
