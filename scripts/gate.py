@@ -114,7 +114,8 @@ def run(part: Part, sources: str) -> None:
     # Colors would hide nextest's lines from gate_log.
     environment["CARGO_TERM_COLOR"] = "never"
     ended = [each for each in earlier if each.result()]
-    repeated = gate_log.remaining_tests(ended[-1].text()) if ended else []
+    last = ended[-1].text() if ended else ""
+    repeated = gate_log.remaining_tests(last) or gate_log.remaining_seeds(last)
     if repeated:
         environment["ONLY"] = f"^({'|'.join(repeated)})$"
     print(f"{time.strftime('%H:%M')} {part.name}: {attempt.log}", *repeated, sep="\n    repeating only ", flush=True)

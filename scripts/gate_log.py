@@ -10,6 +10,8 @@ FAILED_TEST = re.compile(r"^ +(?:FAIL|TIMEOUT|SIG[A-Z]+) \[.*\] .* ([\w:]+)$", r
 ANY_TEST = re.compile(r"^ +[A-Z]+ \[.*\] .* [\w:]+$", re.MULTILINE)
 # How chaos, Patroni's suite, and the scripts report a failure before their end.
 FAILURE = re.compile(r"\b(FAILED|FAULT)\b")
+# The last line of the simulator, with a few failed seeds. After many failures, it has stopped early, and must run again in full.
+FAILED_SEEDS = re.compile(r"; [1-9] seeds failed: \[(.*)\]$", re.MULTILINE)
 
 
 def remaining_tests(log: str) -> list[str]:
@@ -22,6 +24,11 @@ def remaining_tests(log: str) -> list[str]:
     omissions = report.partition("\nNOT RUN ")[2] if "an omitted test is an error" in report else ""
     omitted = re.findall(r"^    ([\w:]+)$", omissions, re.MULTILINE)
     return failed + omitted if len(failed) == int(summary[1]) - int(summary[2]) else []
+
+
+def remaining_seeds(log: str) -> list[str]:
+    """Returns the seeds that have failed in a complete run of the simulator."""
+    return [seed for seeds in FAILED_SEEDS.findall(log) for seed in seeds.split(", ")]
 
 
 def only_set_up_failed(log: str) -> bool:

@@ -86,6 +86,21 @@ if [[ $1 == --list ]]; then [[ $2 != 1 ]] || echo part; exit; fi
     }
 
     #[test]
+    fn only_a_few_failed_seeds_are_repeated_alone_as_root() -> Result<()> {
+        for (summary, expected) in [
+            ("2 seeds failed: [7, 81]", "^(7|81)$"),
+            ("30 seeds failed: [7, 81]", ""),
+        ] {
+            let gate = Gate::new()?;
+            gate.run(&format!("echo '9s in all; {summary}'; exit 1"))?;
+            gate.run(r#"printf %s "${ONLY:-}" > only"#)?;
+            let only = fs::read_to_string(gate.0.path().join("only"))?;
+            ensure!(only == expected, "{summary}: {only}");
+        }
+        Ok(())
+    }
+
+    #[test]
     fn a_failed_set_up_and_an_interruption_need_no_cause_as_root() -> Result<()> {
         let gate = Gate::new()?;
         ensure!(

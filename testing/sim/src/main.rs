@@ -197,15 +197,15 @@ fn run_many(
     let unused: Vec<&str> = unused.map(|rule| rule.id()).collect();
     println!("rules that were never applied: {}", unused.join(", "));
     let elapsed = begin.elapsed();
-    let is_rare = failed.iter().all(|(_, it)| RARELY_VIOLATED.contains(it))
-        && failed.len() as u64 * SEEDS_PER_VIOLATION <= runs.into_inner();
-    let failed = Vec::from_iter(failed.into_iter().map(|(seed, _)| seed));
+    let is_rare = failed.len() as u64 * SEEDS_PER_VIOLATION <= runs.into_inner();
+    let failed = (failed.into_iter()).filter(|(_, it)| !(is_rare && RARELY_VIOLATED.contains(it)));
+    let failed = Vec::from_iter(failed.map(|(seed, _)| seed));
     println!(
         "{:.0} cluster-hours per second, {elapsed:.0?} in all; {} seeds failed: {failed:?}",
         report.simulated.as_secs_f64() / 3600.0 / elapsed.as_secs_f64(),
         failed.len()
     );
-    if is_rare {
+    if failed.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
