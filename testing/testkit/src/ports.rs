@@ -4,12 +4,12 @@
 //! blocks of ports below the ephemeral range. A lease is a file lock, which the kernel releases when the process exits.
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::net::TcpListener;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail};
+use tokio::net::TcpSocket;
 
 /// Below Linux's default ephemeral range (32768 and up), above the registered ports that a developer's machine uses.
 const FIRST: u16 = 20_000;
@@ -37,7 +37,7 @@ pub fn free() -> Result<u16> {
             while block.next < block.end {
                 let port = block.next;
                 block.next += 1;
-                if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+                if try_bind(port).is_ok() {
                     return Ok(port);
                 }
             }
@@ -45,6 +45,13 @@ pub fn free() -> Result<u16> {
         let block = lease_block()?;
         blocks.push(block);
     }
+}
+
+/// Does not listen: a child that another thread is starting keeps the socket until its `exec`, and a listener would block the port.
+fn try_bind(port: u16) -> std::io::Result<()> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(([127, 0, 0, 1], port).into())
 }
 
 fn lease_block() -> Result<Block> {
