@@ -260,7 +260,7 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
         path: disk.path().into(),
         reason: error.to_string(),
     };
-    let mut may_create = true;
+    let (mut may_create, mut has_yielded) = (true, false);
     loop {
         let mut others = ask_all(core).await;
         if core.has_given_up_data() {
@@ -294,7 +294,11 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
         };
         let hosts = core.learned.lock().hosts();
         let decision = match finds_store || core.may_create && own.given_up.is_empty() {
-            true => sole_voter::reason_to_wait(&core.addr, &own, &others, &hosts, boottime())
+            true => sole_voter::reason_to_yield(&core.addr, &own, &others, has_yielded)
+                .inspect(|_| has_yielded = true)
+                .or_else(|| {
+                    sole_voter::reason_to_wait(&core.addr, &own, &others, &hosts, boottime())
+                })
                 .map_or_else(|| decide(&core.addr, &own, &others), JoinDecision::Wait),
             false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
             false => JoinDecision::Wait(no_store_reason(core)),
@@ -455,6 +459,9 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         }
         if sole_voter::is_outdated(&core.addr, &own, &answers) {
             return sole_voter::OUTDATED.into();
+        }
+        if let Some(reason) = sole_voter::reason_to_yield(&core.addr, &own, &answers, false) {
+            return reason;
         }
         if core.lock_epoch().is_none()
             && members::unsent_removal(&core.addr, &own, &answers).is_some()
