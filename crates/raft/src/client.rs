@@ -241,7 +241,8 @@ impl Outside {
                 continue;
             };
             let missing = standings.iter().filter(|it| it.1.is_none()).collect_vec();
-            if missing.is_empty() {
+            // With hand-written sections, the other hosts may have replaced the store of a sole voter.
+            if missing.is_empty() && (standings.len() > 1 || self.heir.is_some()) {
                 break;
             }
             let misses_them =

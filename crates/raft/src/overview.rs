@@ -24,9 +24,23 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_secs(4);
 /// The response of a host to a probe, if there was one.
 pub(crate) type Standing = (String, Option<PersistentState>);
 
+/// Keeps only the answers of the group with the most hosts, because the log positions of unrelated groups cannot be compared.
+fn of_largest_group(mut answers: Vec<Standing>) -> Vec<Standing> {
+    let states = || answers.iter().flat_map(|it| &it.1);
+    let sizes = states().flat_map(|it| &it.group).counts();
+    let largest = states()
+        .filter_map(|it| Some((sizes[it.group.as_ref()?], it.last_log, it.group.clone())))
+        .max()
+        .and_then(|it| it.2);
+    for (_, answer) in &mut answers {
+        answer.take_if(|it| it.group.is_some() && it.group != largest);
+    }
+    answers
+}
+
 /// Returns the newest membership that any host knows, and the response of each of its members.
 pub(crate) fn of_newest_group(answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
-    let mut answers = without_replaced(answers);
+    let mut answers = of_largest_group(without_replaced(answers));
     answers.sort_by(|one, other| one.0.cmp(&other.0));
     let known = answers
         .iter()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::group::{restore, save, wipe};
-use super::{TestGroup, eventually, get, is_unavailable, set, short};
+use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
 use crate::disk::PersistentState;
 use crate::sole_voter::reason_to_wait;
 
@@ -80,6 +80,8 @@ async fn a_sole_voter_stops_serving_beside_an_empty_store_of_the_other_hosts() {
 
     group.start(0).await;
     yields(&group).await;
+    let majority = group.client().overview(soon()).await.majority;
+    assert_eq!((majority.responding(), majority.members.len()), (2, 3));
     group.stop(1).await;
     yields(&group).await;
 
