@@ -4,7 +4,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use primacy_model::Timeline;
+use primacy_client::global_config;
+use primacy_model::{Cluster, Timeline};
 use serde::{Deserialize, Serialize};
 
 use super::wanted::Wanted;
@@ -25,9 +26,18 @@ pub(super) struct Marker {
     pub(super) way_back: Option<Wanted>,
     /// The promotion may have been requested.
     pub(super) is_final: bool,
+    /// The value of `backup.restored_at` that this restore has set. Releases before 0.7.0 neither write nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) restored_at: Option<i64>,
 }
 
 impl Marker {
+    /// Returns whether another member has begun to restore the cluster since this restore was interrupted.
+    pub(super) fn is_superseded(&self, cluster: &Cluster) -> bool {
+        let last = global_config(cluster).backup.restored_at;
+        last != 0 && self.restored_at.is_some_and(|it| it != last)
+    }
+
     pub(super) fn read(path: &Path) -> Result<Option<Self>, Failure> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

@@ -47,6 +47,11 @@ pub(super) async fn run(
     let cluster = member.refresh().await?;
     let places = Places::of(member.data_dir())?;
     let marker = match Marker::read(&places.marker)? {
+        Some(marker) if marker.is_superseded(&cluster) => refuse!(
+            "this host's restore with `{}` was interrupted, and another member has restored the cluster since then. \
+             Run `primacy restore --abort` to clean up the interrupted restore. That does not undo the later restore",
+            marker.wanted
+        ),
         Some(marker) if marker.wanted == wanted => {
             let is_halted = global_config(&cluster).pause && !member.pg_ctl(&["status"]).await?;
             if plan::is_outdated(&wanted.target, places.observe()?, is_halted) {
@@ -175,6 +180,7 @@ async fn prepare(
         discarded,
         way_back: None,
         is_final: false,
+        restored_at: None,
     };
     marker.write(&places.marker)?;
     Ok(marker)
@@ -315,6 +321,8 @@ impl Replacement<'_> {
         if sets_aside {
             self.require_space()?;
         }
+        // A repetition sets another time, and may be killed before the marker has that time.
+        self.marker.restored_at = None;
         // An earlier release must not continue from here, and the marker has the present format after this write.
         self.save()?;
         self.progress
@@ -345,7 +353,10 @@ impl Replacement<'_> {
             self.progress.step("Moving the former data aside.");
             self.places.set_aside()?;
         }
-        member.patch_config(json!({"backup": {"restored_at": Timestamp::now().as_second(), "discarded_timeline": self.marker.discarded}})).await?;
+        let restored_at = Timestamp::now().as_second();
+        member.patch_config(json!({"backup": {"restored_at": restored_at, "discarded_timeline": self.marker.discarded}})).await?;
+        self.marker.restored_at = Some(restored_at);
+        self.save()?;
         // A restarted agent must not find the settings of the backup, which lack the pause.
         if self.places.observe()?.copy == Presence::Whole {
             let settings = json!(member.read().await?.config.map(|it| it.value));
@@ -575,8 +586,10 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
         progress: Progress::of(context),
     };
     let Replacement { places, marker, .. } = &replacement;
+    let cluster = member.read().await;
+    let is_superseded = cluster.is_ok_and(|it| marker.is_superseded(&it));
     let is_undone = loop {
-        match plan::next_abort_step(marker.is_final, places.observe()?) {
+        match plan::next_abort_step(marker.is_final && !is_superseded, places.observe()?) {
             AbortStep::Refuse => refuse!(
                 "the restore has passed its point of no return. Finish it: `primacy restore --replace {}`",
                 marker.wanted
@@ -610,6 +623,9 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
             "The cluster was resumed meanwhile, and keeps the data that it has now. {} stays.",
             former.display()
         )),
+        None if is_superseded => {
+            context.print("The restore is cleaned up. The cluster keeps the data that it has now.")
+        }
         None => context.print("The restore is undone. The agents continue with the former data."),
     }
 }
