@@ -75,7 +75,8 @@ pub(crate) fn reason_to_yield(
     (has_yielded && !rivals.is_empty() || sizes.iter().any(|it| rivals.len() > it / 2)).then(|| {
         format!(
             "this host is the only voting member of its store, but a different store runs on {}. This host waits, because two stores \
-             could run two primaries. To join the other store, stop this agent, and move the file that ends in .raft out of raft.data_dir",
+             could run two primaries. To join the other store, stop this agent, and move the file that ends in .raft out of raft.data_dir. \
+             If the other store has a leader, this member then follows it, and loses any commits that this leader is missing",
             rivals.join(", ")
         )
     })

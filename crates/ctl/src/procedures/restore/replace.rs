@@ -48,8 +48,8 @@ pub(super) async fn run(
     let places = Places::of(member.data_dir())?;
     let marker = match Marker::read(&places.marker)? {
         Some(marker) if marker.is_superseded(&cluster) => refuse!(
-            "this host's restore with `{}` was interrupted, and another member has restored the cluster since then. \
-             Run `primacy restore --abort` to clean up the interrupted restore. That does not undo the later restore",
+            "this host's restore with `{}` was interrupted, and another member has begun a restore since then. \
+             Wait until `primacy list` shows this member as streaming, and then clean up with `primacy restore --abort`",
             marker.wanted
         ),
         Some(marker) if marker.wanted == wanted => {
