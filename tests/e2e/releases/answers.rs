@@ -230,10 +230,7 @@ impl Answers {
                 // Their content is prose, and depends on what has happened.
                 ("/openapi.json" | "/journal", _) | (_, Err(_)) => {}
                 (_, Ok(mut json)) => {
-                    // A replica has a WAL sender only for a moment, during a check.
-                    if let Some(fields) = json.as_object_mut().filter(|_| role == "replica") {
-                        fields.remove("replication");
-                    }
+                    remove_idle_wal_senders(&mut json);
                     self.add_json(&request, &json)
                 }
             }
@@ -287,6 +284,13 @@ impl Answers {
             Value::String(text) if has_digits(text) => self.add(format!("{path} is a text")),
             _ => self.add(format!("{path} = {value}")),
         }
+    }
+}
+
+/// Removes the WAL senders that do not stream. Any member has one for a moment when another agent tests a login.
+fn remove_idle_wal_senders(status: &mut Value) {
+    if let Some(senders) = status.get_mut("replication").and_then(Value::as_array_mut) {
+        senders.retain(|sender| sender["state"] == "streaming");
     }
 }
 
