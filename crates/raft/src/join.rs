@@ -460,9 +460,6 @@ pub(crate) async fn wait_until_file_is_old(core: &Core) -> String {
         if sole_voter::is_outdated(&core.addr, &own, &answers) {
             return sole_voter::OUTDATED.into();
         }
-        if let Some(reason) = sole_voter::reason_to_yield(&core.addr, &own, &answers, false) {
-            return reason;
-        }
         if core.lock_epoch().is_none()
             && members::unsent_removal(&core.addr, &own, &answers).is_some()
         {

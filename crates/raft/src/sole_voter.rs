@@ -9,7 +9,8 @@
 //! - When a host reports later voters, it sets its whole file aside, and joins like a host that has lost its file.
 //!
 //! Hosts with a hand-written section can also create an empty store while the sole voter is away. Nothing shows which of two unrelated
-//! groups is the later one, so the sole voter keeps its file, and stops serving. Any other member of a former group waits too.
+//! groups is the later one, so a sole voter that starts keeps its file, and waits. Any other member of a former group waits too.
+//! A sole voter that already serves continues, because the other group may have come from reinstalled hosts that could not reach it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -51,7 +52,7 @@ pub(crate) fn is_other_history(member: &str, membership: &Membership, vote: &Vot
             .is_some_and(|it| vote.leader_id > it.leader_id)
 }
 
-/// Returns why a sole voter must not serve beside another group that lists it as a voter, if so.
+/// Returns why a sole voter must not begin to serve beside another group that lists it as a voter, if so.
 ///
 /// That takes a majority of the other group, because a single host may only have an old file. Once the sole voter `has_yielded`, one
 /// host is enough, so that the restart of another one does not bring a second store back.
@@ -75,8 +76,9 @@ pub(crate) fn reason_to_yield(
     (has_yielded && !rivals.is_empty() || sizes.iter().any(|it| rivals.len() > it / 2)).then(|| {
         format!(
             "this host is the only voting member of its store, but a different store runs on {}. This host waits, because two stores \
-             could run two primaries. To join the other store, stop this agent, and move the file that ends in .raft out of raft.data_dir. \
-             If the other store has a leader, this member then follows it, and loses any commits that this leader is missing",
+             could run two primaries. Find out which hosts have the data that you want to keep. \
+             To keep this host's data, stop the agents on those hosts, and move the file that ends in .raft out of raft.data_dir there. \
+             To keep their data, do that on this host instead. This member then loses any commits that their leader is missing",
             rivals.join(", ")
         )
     })

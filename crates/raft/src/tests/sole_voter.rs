@@ -56,7 +56,7 @@ async fn a_longer_history_from_an_old_file_never_replaces_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sole_voter_stops_serving_beside_an_empty_store_of_the_other_hosts() {
+async fn a_sole_voter_does_not_start_beside_an_empty_store_of_the_other_hosts() {
     let mut group = TestGroup::started(3).await;
     group.wait_for_level().await;
     group.remove(2).await;
@@ -89,8 +89,11 @@ async fn a_sole_voter_stops_serving_beside_an_empty_store_of_the_other_hosts() {
     group.stop(0).await;
     group.start(0).await;
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("former"));
+
+    // Once it serves, the other store does not stop it.
     group.start(1).await;
-    yields(&group).await;
+    set(&*group.store(1), "/k", "new").await;
+    set(&*group.store(0), "/k", "kept").await;
 
     group.stop(0).await;
     wipe(&group, 0);
