@@ -24,6 +24,9 @@ pub(super) async fn run(
     let (cluster, directory, outcome) = if replaces {
         let (cluster, places) = (cluster?, Places::of(member.data_dir())?);
         if let Some(marker) = Marker::read(&places.marker)? {
+            if marker.is_superseded(&cluster) {
+                return Err(replace::superseded(&marker));
+            }
             refuse!(
                 "a restore with `{}` was interrupted. Repeat that one without --dry-run, or run `primacy restore --abort`",
                 marker.wanted

@@ -47,11 +47,7 @@ pub(super) async fn run(
     let cluster = member.refresh().await?;
     let places = Places::of(member.data_dir())?;
     let marker = match Marker::read(&places.marker)? {
-        Some(marker) if marker.is_superseded(&cluster) => refuse!(
-            "this host's restore with `{}` was interrupted, and another member has begun a restore since then. \
-             Wait until `primacy list` shows this member as streaming, and then clean up with `primacy restore --abort`",
-            marker.wanted
-        ),
+        Some(marker) if marker.is_superseded(&cluster) => return Err(superseded(&marker)),
         Some(marker) if marker.wanted == wanted => {
             let is_halted = global_config(&cluster).pause && !member.pg_ctl(&["status"]).await?;
             if plan::is_outdated(&wanted.target, places.observe()?, is_halted) {
@@ -212,6 +208,15 @@ pub(super) fn require_same_system(cluster: &Cluster, plan: &RestorePlan) -> Resu
 pub(super) fn require_lead(member: &LocalMember, cluster: &Cluster) -> Result<(), Failure> {
     let name = &member.key(cluster)?.name;
     plan::require_lead(cluster, name).map_err(|it| refusal(member, it))
+}
+
+pub(super) fn superseded(marker: &Marker) -> Failure {
+    Failure::refused(format!(
+        "this host's restore with `{}` was interrupted, and another member has begun a restore since then. \
+         Wait until `primacy list` shows this member as streaming or as the leader, for which maintenance mode must be off. \
+         Then clean up with `primacy restore --abort`",
+        marker.wanted
+    ))
 }
 
 fn refusal(member: &LocalMember, obstacle: Obstacle) -> Failure {
@@ -573,6 +578,11 @@ async fn remove_copy(member: &LocalMember, places: &Places) -> Result<(), Failur
     Ok(())
 }
 
+async fn has_rejoined(member: &LocalMember, cluster: &Cluster) -> Result<bool, Failure> {
+    let own = member.key(cluster)?;
+    Ok(cluster.leader_name() == Some(&own.name) || member.status(own).await.streams)
+}
+
 pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result<(), Failure> {
     let places = Places::of(member.data_dir())?;
     let Some(marker) = Marker::read(&places.marker)? else {
@@ -586,8 +596,12 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
         progress: Progress::of(context),
     };
     let Replacement { places, marker, .. } = &replacement;
-    let cluster = member.read().await;
-    let is_superseded = cluster.is_ok_and(|it| marker.is_superseded(&it));
+    let cluster = member.read().await.unwrap_or_default();
+    let is_superseded = marker.is_superseded(&cluster);
+    // Until then, the later restore can be undone, and this host's promoted data can still become the cluster's.
+    if is_superseded && marker.is_final && !has_rejoined(member, &cluster).await? {
+        return Err(superseded(marker));
+    }
     let is_undone = loop {
         match plan::next_abort_step(marker.is_final && !is_superseded, places.observe()?) {
             AbortStep::Refuse => refuse!(
@@ -623,7 +637,11 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
             "The cluster was resumed meanwhile, and keeps the data that it has now. {} stays.",
             former.display()
         )),
-        None if is_superseded => {
+        None if is_superseded
+            || cluster
+                .leader_name()
+                .is_some_and(|it| *it != member.config.name) =>
+        {
             context.print("The restore is cleaned up. The cluster keeps the data that it has now.")
         }
         None => context.print("The restore is undone. The agents continue with the former data."),
