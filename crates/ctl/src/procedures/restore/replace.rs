@@ -287,7 +287,7 @@ impl Replacement<'_> {
             match step.map_err(|it| refusal(member, it))? {
                 Step::Exchange { sets_aside } => self.exchange(found, sets_aside).await?,
                 Step::Promote => self.promote().await?,
-                Step::Follow => break,
+                Step::Follow => break self.start_after_reboot(found, &cluster).await?,
             }
         }
         let (leader, timeline) = self.new_timeline().await?;
@@ -461,6 +461,22 @@ impl Replacement<'_> {
                 }
             })
             .await
+    }
+
+    /// Starts the promoted data if it has stopped while this restore still pauses the cluster, because the agent then does not.
+    async fn start_after_reboot(
+        &self,
+        found: Directories,
+        cluster: &Cluster,
+    ) -> Result<(), Failure> {
+        let member = self.member;
+        if plan::may_start_promoted(self.marker.is_final, found, cluster, &member.config.name)
+            && !member.pg_ctl(&["status"]).await?
+        {
+            self.progress.step("Starting the restored data.");
+            self.start(member.key(cluster)?).await?;
+        }
+        Ok(())
     }
 
     async fn promote(&mut self) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ mod tests;
 
 use std::time::Duration;
 
+use primacy_client::global_config;
 use primacy_client::status::Status;
 use primacy_model::State;
 use primacy_model::api::Word;
@@ -79,6 +80,21 @@ pub(super) fn is_outdated(target: &Target, found: Directories, is_halted: bool) 
 
 pub(super) fn awaits_promotion(found: Directories) -> bool {
     found.copy == Absent && found.data == AtTarget
+}
+
+/// Returns whether the data directory has the promoted copy, and the pause of its restore still keeps every other member from leading.
+pub(super) fn may_start_promoted(
+    is_final: bool,
+    found: Directories,
+    cluster: &Cluster,
+    own: &MemberName,
+) -> bool {
+    let global = global_config(cluster);
+    is_final
+        && found.data == Other
+        && global.pause
+        && global.backup.discarded_timeline.is_some()
+        && require_lead(cluster, own).is_ok()
 }
 
 /// `is_final` is that of the marker.
