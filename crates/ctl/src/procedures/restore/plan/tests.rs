@@ -1,5 +1,6 @@
 use itertools::iproduct;
-use primacy_model::{Leader, MemberData, Version};
+use primacy_model::{DynamicConfig, Leader, MemberData, Version};
+use serde_json::json;
 
 use super::*;
 
@@ -109,6 +110,34 @@ fn no_file_moves_after_the_point_of_no_return() {
         let next = next_step(true, state, &led_by(None), &"pg1".into());
         assert_eq!(next, Ok(expected), "{state:?}");
         assert_eq!(next_abort_step(true, state), AbortStep::Refuse);
+    }
+}
+
+#[test]
+fn promoted_data_is_started_only_during_the_pause_of_its_restore() {
+    let promoted = Directories {
+        copy: Absent,
+        before: Whole,
+        data: Other,
+    };
+    for (is_final, pause, discarded, leader, expected) in [
+        (true, true, Some(1), None, true),
+        (true, true, Some(1), Some("pg1"), true),
+        (true, true, Some(1), Some("pg2"), false),
+        (true, true, None, None, false),
+        (true, false, Some(1), None, false),
+        (false, true, Some(1), None, false),
+    ] {
+        let config = json!({"pause": pause, "backup": {"discarded_timeline": discarded}});
+        let cluster = Cluster {
+            config: Some(DynamicConfig {
+                value: config.as_object().unwrap().clone(),
+                version: Version(1),
+            }),
+            ..led_by(leader)
+        };
+        let starts = may_start_promoted(is_final, promoted, &cluster, &"pg1".into());
+        assert_eq!(starts, expected, "{is_final} {config} {leader:?}");
     }
 }
 
