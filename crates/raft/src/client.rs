@@ -137,7 +137,8 @@ impl RaftClient {
 
     /// Asks each member for its state and release.
     pub async fn overview(&self, deadline: Instant) -> Overview {
-        Overview::of(self.outside.standings(deadline).await.0)
+        let answers = self.outside.probe(deadline).await;
+        Overview::of(self.outside.of_members(&answers).0).with_unrelated(&answers)
     }
 
     /// Finds out what is left after the loss of a majority. If a majority responds by the deadline, a trial of the store follows.

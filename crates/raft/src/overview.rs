@@ -25,22 +25,26 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_secs(4);
 pub(crate) type Standing = (String, Option<PersistentState>);
 
 /// Keeps only the answers of the group with the most hosts, because the log positions of unrelated groups cannot be compared.
-fn of_largest_group(mut answers: Vec<Standing>) -> Vec<Standing> {
+/// Also returns the hosts of the other groups.
+fn of_largest_group(answers: &[Standing]) -> (Vec<Standing>, Vec<String>) {
+    let mut answers = without_replaced(answers);
     let states = || answers.iter().flat_map(|it| &it.1);
     let sizes = states().flat_map(|it| &it.group).counts();
     let largest = states()
         .filter_map(|it| Some((sizes[it.group.as_ref()?], it.last_log, it.group.clone())))
         .max()
         .and_then(|it| it.2);
-    for (_, answer) in &mut answers {
-        answer.take_if(|it| it.group.is_some() && it.group != largest);
-    }
-    answers
+    let unrelated = answers.iter_mut().filter_map(|(address, answer)| {
+        answer.take_if(|it| it.group.is_some() && it.group != largest)?;
+        Some(address.clone())
+    });
+    let unrelated = unrelated.sorted().collect();
+    (answers, unrelated)
 }
 
 /// Returns the newest membership that any host knows, and the response of each of its members.
 pub(crate) fn of_newest_group(answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
-    let mut answers = of_largest_group(without_replaced(answers));
+    let (mut answers, _) = of_largest_group(answers);
     answers.sort_by(|one, other| one.0.cmp(&other.0));
     let known = answers
         .iter()
@@ -111,19 +115,20 @@ impl Observer {
                 .map(|(address, (_, state))| (address, Some(state)))
                 .collect();
             answers.push((self.0.addr.clone(), self.0.standing().ok()));
-            of_newest_group(&answers).0
+            answers
         };
         let is_missing = |it: &Standing| it.1.as_ref().is_none_or(|it| it.recovering.is_some());
         ask(
             &self.0,
-            recent()
+            (of_newest_group(&recent()).0)
                 .into_iter()
                 .filter(is_missing)
                 .map(|it| it.0)
                 .collect(),
         )
         .await;
-        Overview::of(recent())
+        let answers = recent();
+        Overview::of(of_newest_group(&answers).0).with_unrelated(&answers)
     }
 }
 
@@ -139,6 +144,8 @@ pub struct Overview {
     pub(crate) silent: BTreeSet<String>,
     /// The error of each member that cannot store entries, by its address.
     disk_failures: BTreeMap<String, String>,
+    /// The responding hosts that belong to another group. The overview counts them as silent.
+    unrelated: Vec<String>,
 }
 
 /// For other stores than the embedded one, whose releases are not known.
@@ -150,6 +157,7 @@ impl From<Majority> for Overview {
             outdated: Vec::new(),
             silent: BTreeSet::new(),
             disk_failures: BTreeMap::new(),
+            unrelated: Vec::new(),
         }
     }
 }
@@ -203,7 +211,27 @@ impl Overview {
             outdated,
             silent: silent.unwrap_or_default(),
             disk_failures,
+            unrelated: Vec::new(),
         }
+    }
+
+    /// Adds the hosts among these answers that belong to another group.
+    pub(crate) fn with_unrelated(self, answers: &[Standing]) -> Self {
+        let (_, unrelated) = of_largest_group(answers);
+        Overview { unrelated, ..self }
+    }
+
+    /// Returns which hosts belong to a different store than the one that this overview shows, if any, and the remedy.
+    pub fn second_store(&self) -> Option<String> {
+        (!self.unrelated.is_empty()).then(|| {
+            format!(
+                "the hosts belong to different embedded stores, which can run two primaries (split brain). This status describes the \
+                 store on {}, and not the store on {}. Find out which hosts have the data that you want to keep. On the other hosts, \
+                 stop the agent, move the file that ends in .raft out of raft.data_dir, and start the agent again",
+                self.releases.keys().join(", "),
+                self.unrelated.join(", ")
+            )
+        })
     }
 
     /// Returns which members must be upgraded before they can take part, if any.
@@ -219,8 +247,12 @@ impl Overview {
         ))
     }
 
-    /// Like [`Majority::problems`], with the remedies for outdated members and failed disks.
+    /// Like [`Majority::problems`], with the remedies for outdated members, failed disks, and a second store.
     pub fn problems(&self) -> Vec<Problem> {
+        if let Some(text) = self.second_store() {
+            let kind = ProblemKind::StoreMemberSilent;
+            return vec![Problem::new(kind, Problem::STORE, text)];
+        }
         let problems = self.majority.problems().into_iter();
         let explained = |problem: Problem| match problem.is(ProblemKind::StoreMemberSilent) {
             true => self.with_remedies(problem, "is incomplete"),
@@ -229,9 +261,13 @@ impl Overview {
         problems.map(explained).collect()
     }
 
-    /// Like [`Majority::loss`], with the remedies for outdated members and failed disks.
+    /// Like [`Majority::loss`], with the remedies for outdated members, failed disks, and a second store.
     pub fn loss(&self) -> Option<Problem> {
-        Some(self.with_remedies(self.majority.loss()?, "has no majority"))
+        let mut problem = self.with_remedies(self.majority.loss()?, "has no majority");
+        if let Some(text) = self.second_store() {
+            problem.text += &format!(". Also, {text}");
+        }
+        Some(problem)
     }
 
     fn with_remedies(&self, mut problem: Problem, condition: &str) -> Problem {

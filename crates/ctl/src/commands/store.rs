@@ -271,6 +271,9 @@ async fn status(context: &mut Context) -> Result<(), Failure> {
     context
         .console
         .write(&render::store_members(kind, &overview, format))?;
+    if let Some(warning) = overview.second_store() {
+        context.warn(warning);
+    }
     let (deciding, needed) = (majority.responding(), majority.needed());
     let total = majority.members.len();
     let missing = majority

@@ -80,8 +80,12 @@ async fn a_sole_voter_does_not_start_beside_an_empty_store_of_the_other_hosts() 
 
     group.start(0).await;
     yields(&group).await;
-    let majority = group.client().overview(soon()).await.majority;
+    let overview = group.client().overview(soon()).await;
+    let majority = &overview.majority;
     assert_eq!((majority.responding(), majority.members.len()), (2, 3));
+    let other = format!("not the store on {}.", group.node(0).core().addr);
+    let problems = overview.problems();
+    assert!(problems[0].text.contains(&other), "{problems:?}");
     group.stop(1).await;
     yields(&group).await;
 
@@ -99,6 +103,7 @@ async fn a_sole_voter_does_not_start_beside_an_empty_store_of_the_other_hosts() 
     wipe(&group, 0);
     group.start(0).await;
     assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("new"));
+    assert_eq!(group.client().overview(soon()).await.second_store(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
