@@ -1,6 +1,6 @@
 use std::io::IsTerminal;
 
-use primacy_client::long_operation::{LongOperation, pause_advice};
+use primacy_client::long_operation::{Kind, LongOperation, pause_advice};
 use primacy_client::operations::Status;
 use primacy_client::operations::claim;
 use primacy_client::operations::pause::{
@@ -60,6 +60,12 @@ async fn abandon(
     name: &str,
 ) -> Result<(), Failure> {
     claim::abandon(remote, target, name).await?;
+    if name == Kind::Restore.name() {
+        context.warn(
+            "keep the host that ran the restore off until another member is the leader. Otherwise that host can become the leader \
+             with its restored data, and the other members then lose the commits after its recovery target",
+        );
+    }
     let cluster = remote.read(target).await?;
     if let Some(obstacle) = closed_store(&cluster) {
         context.fail_if_strict("no failover is possible in this DCS");
