@@ -27,8 +27,12 @@ pub(super) async fn run(
             if marker.is_superseded(&cluster) {
                 return Err(replace::superseded(&marker));
             }
+            let alternative = match marker.is_final {
+                true => "",
+                false => ", or run `primacy restore --abort`",
+            };
             refuse!(
-                "a restore with `{}` was interrupted. Repeat that one without --dry-run, or run `primacy restore --abort`",
+                "a restore with `{}` was interrupted. Repeat that one without --dry-run{alternative}",
                 marker.wanted
             );
         }

@@ -660,6 +660,8 @@ pub(super) async fn abort(context: &mut Context, member: &LocalMember) -> Result
         {
             context.print("The restore is cleaned up. The cluster keeps the data that it has now.")
         }
-        None => context.print("The restore is undone. The agents continue with the former data."),
+        None => {
+            context.print("The restore is undone. This host has its data from before the restore.")
+        }
     }
 }
