@@ -426,9 +426,10 @@ impl Replacement<'_> {
         self.progress.wait(None, stopped).await
     }
 
-    /// Makes the paused agent start the data directory, and waits until replay has reached the target.
+    /// Makes the paused agent start the data directory.
     async fn start(&self, own: &Member) -> Result<(), Failure> {
         let member = self.member;
+        self.progress.step("Starting the restored data.");
         let runs = async || member.pg_ctl(&["status"]).await.unwrap_or(false);
         self.progress
             .wait(Some(AGENT_TIMEOUT), async || {
@@ -443,11 +444,17 @@ impl Replacement<'_> {
                     },
                 })
             })
-            .await?;
+            .await
+    }
+
+    /// Waits until replay has reached the target.
+    async fn wait_for_target(&self, own: &Member) -> Result<(), Failure> {
+        let member = self.member;
         self.progress
             .wait(None, async || {
                 let status = member.status(own).await;
-                match (status.is_replay_paused || status.is_primary, runs().await) {
+                let runs = member.pg_ctl(&["status"]).await.unwrap_or(false);
+                match (status.is_replay_paused || status.is_primary, runs) {
                     (true, _) => Ok(Probe::Ready(())),
                     (_, true) => Ok(Probe::Waiting(
                         status
@@ -473,7 +480,6 @@ impl Replacement<'_> {
         if plan::may_start_promoted(self.marker.is_final, found, cluster, &member.config.name)
             && !member.pg_ctl(&["status"]).await?
         {
-            self.progress.step("Starting the restored data.");
             self.start(member.key(cluster)?).await?;
         }
         Ok(())
@@ -482,8 +488,8 @@ impl Replacement<'_> {
     async fn promote(&mut self) -> Result<(), Failure> {
         let (member, cluster) = (self.member, self.pause().await?);
         let own = member.key(&cluster)?;
-        self.progress.step("Starting the restored data.");
         self.start(own).await?;
+        self.wait_for_target(own).await?;
         self.marker.is_final = true;
         self.save()?;
         self.progress
