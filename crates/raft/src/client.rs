@@ -137,8 +137,7 @@ impl RaftClient {
 
     /// Asks each member for its state and release.
     pub async fn overview(&self, deadline: Instant) -> Overview {
-        let answers = self.outside.probe(deadline).await;
-        Overview::of(self.outside.of_members(&answers).0).with_unrelated(&answers)
+        self.outside.overview(&self.outside.probe(deadline).await)
     }
 
     /// Finds out what is left after the loss of a majority. If a majority responds by the deadline, a trial of the store follows.
@@ -147,6 +146,10 @@ impl RaftClient {
     /// Why there is nothing to recover, or nothing to recover from.
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
         let answers = self.outside.probe(deadline).await;
+        // The recovery would give up hosts that may run the store with the wanted data.
+        if let Some(reason) = self.outside.overview(&answers).second_store() {
+            return Err(reason);
+        }
         let mut remains = recovery::remains(self.outside.heir.as_deref(), &answers)?;
         let (store, limit) = (self.store(), Instant::now() + recovery::TRIAL_TIMEOUT);
         if remains.has_majority {
@@ -207,6 +210,10 @@ impl Outside {
     /// Requests the persistent state of each member. Also returns the newest membership that any of them knows.
     async fn standings(&self, deadline: Instant) -> (Vec<Standing>, Option<Membership>) {
         self.of_members(&self.probe(deadline).await)
+    }
+
+    fn overview(&self, answers: &[Standing]) -> Overview {
+        Overview::of(self.of_members(answers).0).with_unrelated(answers)
     }
 
     fn of_members(&self, answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
@@ -271,9 +278,7 @@ impl Route for RaftClient {
         if answers.iter().all(|it| it.1.is_none()) {
             return Vec::new();
         }
-        Overview::of(self.outside.of_members(&answers).0)
-            .majority
-            .members
+        self.outside.overview(&answers).majority.members
     }
 
     async fn attempt(&self, body: Body, deadline: Instant) -> Result<Reply, AskError> {

@@ -25,8 +25,8 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_secs(4);
 pub(crate) type Standing = (String, Option<PersistentState>);
 
 /// Keeps only the answers of the group with the most hosts, because the log positions of unrelated groups cannot be compared.
-/// Also returns the hosts of the other groups.
-fn of_largest_group(answers: &[Standing]) -> (Vec<Standing>, Vec<String>) {
+/// Also returns the answers of the other groups.
+fn of_largest_group(answers: &[Standing]) -> (Vec<Standing>, BTreeMap<String, PersistentState>) {
     let mut answers = without_replaced(answers);
     let states = || answers.iter().flat_map(|it| &it.1);
     let sizes = states().flat_map(|it| &it.group).counts();
@@ -35,10 +35,10 @@ fn of_largest_group(answers: &[Standing]) -> (Vec<Standing>, Vec<String>) {
         .max()
         .and_then(|it| it.2);
     let unrelated = answers.iter_mut().filter_map(|(address, answer)| {
-        answer.take_if(|it| it.group.is_some() && it.group != largest)?;
-        Some(address.clone())
+        let state = answer.take_if(|it| it.group.is_some() && it.group != largest)?;
+        Some((address.clone(), state))
     });
-    let unrelated = unrelated.sorted().collect();
+    let unrelated = unrelated.collect();
     (answers, unrelated)
 }
 
@@ -216,8 +216,16 @@ impl Overview {
     }
 
     /// Adds the hosts among these answers that belong to another group.
+    ///
+    /// The two groups must share an address, because the host of a former member may now serve another cluster.
     pub(crate) fn with_unrelated(self, answers: &[Standing]) -> Self {
-        let (_, unrelated) = of_largest_group(answers);
+        let is_member = |host: &String| self.majority.members.iter().any(|it| it.address == *host);
+        let (_, others) = of_largest_group(answers);
+        let unrelated = others.into_iter().filter_map(|(address, state)| {
+            let mut members = state.membership.iter().flat_map(everyone);
+            (is_member(&address) || members.any(|it| is_member(&it))).then_some(address)
+        });
+        let unrelated = unrelated.collect();
         Overview { unrelated, ..self }
     }
 
@@ -225,7 +233,7 @@ impl Overview {
     pub fn second_store(&self) -> Option<String> {
         (!self.unrelated.is_empty()).then(|| {
             format!(
-                "the hosts belong to different embedded stores, which can run two primaries (split brain). This status describes the \
+                "the hosts belong to different embedded stores, which can run two primaries (split brain). The status describes the \
                  store on {}, and not the store on {}. Find out which hosts have the data that you want to keep. On the other hosts, \
                  stop the agent, move the file that ends in .raft out of raft.data_dir, and start the agent again",
                 self.releases.keys().join(", "),

@@ -88,6 +88,8 @@ async fn a_sole_voter_does_not_start_beside_an_empty_store_of_the_other_hosts() 
     assert!(problems[0].text.contains(&other), "{problems:?}");
     group.stop(1).await;
     yields(&group).await;
+    let refusal = group.client().remains(soon()).await.unwrap_err();
+    assert!(refusal.contains("different embedded stores"), "{refusal}");
 
     // One host of another store does not stop it, and it has kept its data.
     group.stop(0).await;
