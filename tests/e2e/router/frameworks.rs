@@ -81,7 +81,9 @@ const NODE_POSTGRES: &str = r#"const db = new (require("pg").Client)(), assert =
         while (await db.query("SELECT pg_sleep(0.05)")) console.log("round");
     })()"#;
 const PGJDBC: &str = r#"import java.sql.*; class Main { public static void main(String[] arguments) throws Exception {
-    var db = DriverManager.getConnection("jdbc:postgresql://127.0.0.1:" + System.getenv("PGPORT") + "/", "postgres", System.getenv("PGPASSWORD"));
+    // The option replaces two SET commands. If the router read the state between them, it would not read it again within a second.
+    var url = "jdbc:postgresql://127.0.0.1:" + System.getenv("PGPORT") + "/?assumeMinServerVersion=9.0";
+    var db = DriverManager.getConnection(url, "postgres", System.getenv("PGPASSWORD"));
     for (int warm = 0; warm < 20; warm++) db.prepareStatement("SELECT").execute();
     db.setAutoCommit(false);
     for (int step = 0; step < 2; step++) try {
