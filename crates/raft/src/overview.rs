@@ -258,8 +258,7 @@ impl Overview {
     /// Like [`Majority::problems`], with the remedies for outdated members, failed disks, and a second store.
     pub fn problems(&self) -> Vec<Problem> {
         if let Some(text) = self.second_store() {
-            let kind = ProblemKind::StoreMemberSilent;
-            return vec![Problem::new(kind, Problem::STORE, text)];
+            return vec![Problem::new(ProblemKind::StoreSplit, Problem::STORE, text)];
         }
         let problems = self.majority.problems().into_iter();
         let explained = |problem: Problem| match problem.is(ProblemKind::StoreMemberSilent) {

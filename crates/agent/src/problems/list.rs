@@ -18,6 +18,7 @@ const TRANSIENT: &[ProblemKind] = &[
     ProblemKind::NoSiteWritable,
     ProblemKind::SiteDisconnected,
     ProblemKind::StoreMemberSilent,
+    ProblemKind::StoreSplit,
     ProblemKind::NotStreaming,
     ProblemKind::NotOpen,
     ProblemKind::Diverged,
