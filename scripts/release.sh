@@ -18,14 +18,6 @@ if [[ ! -x $executable ]]; then
         echo "this clone lacks the released commit $commit: run 'git fetch --unshallow', then try again" >&2
         exit 1
     fi
-    # Most dependencies are those of this tree's build.
-    built=${CARGO_TARGET_DIR:-target}
-    if [[ ! -e $root/target && -d $built/debug/deps ]]; then
-        mkdir -p "$root/target.new"
-        tar --create --format posix --directory "$built" --exclude '*primacy*' --exclude 'e2e-*' debug/{.fingerprint,build,deps} |
-            tar --extract --directory "$root/target.new"
-        mv "$root/target.new" "$root/target"
-    fi
     rm -rf "$root/source"
     mkdir -p "$root/source" "$root/target"
     # Under sudo, cargo runs as the owner of this tree.
