@@ -39,7 +39,7 @@ jobs:
     timeout-minutes: 90
     # The scripts install from Debian 12. The tests need root for namespaces, a process 1 that reaps, and file systems for overlays.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 1g
       volumes: [/tmp, /var/tmp]
     steps:

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 180
     # As in ci.yml.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 1g
       volumes: [/tmp, /var/tmp]
     steps:

@@ -159,7 +159,7 @@ impl Query {
             .enumerate()
             .filter_map(|(index, (key, value))| {
                 let first = !self.0[..index].iter().any(|(earlier, _)| earlier == key);
-                Some((key.strip_prefix("tag_")?, value.as_str())).filter(|_| first)
+                first.then_some((key.strip_prefix("tag_")?, value.as_str()))
             })
     }
 }

@@ -9,6 +9,9 @@ use super::words::is_in;
 const MAX_REQUEST_BYTES: usize = 1024;
 const MAX_EXPECTATIONS: usize = 4;
 
+/// The statuses that an HTTP check accepts if it has no `expect`.
+const USUAL_STATUSES: RangeInclusive<u16> = 200..=399;
+
 /// Options of `expect` that change only the log, or the state of a server that gets no connection.
 const NEUTRAL_OPTIONS: &str = "comment error-status tout-status on-success on-error status-code";
 
@@ -200,7 +203,7 @@ impl HealthCheck {
         };
         let usual = [Expectation {
             is_negated: false,
-            pattern: Pattern::Status(vec![200..=399]),
+            pattern: Pattern::Status(vec![USUAL_STATUSES]),
         }];
         let expectations = match self.protocol {
             Some(Protocol::Http) if self.expectations.is_empty() => &usual[..],

@@ -433,7 +433,9 @@ mod tests {
                 let key = pem::private_key(&path(&key), None).unwrap();
                 let key = provider.key_provider.load_private_key(key).unwrap();
                 let shown = SingleCertAndKey::from(CertifiedKey::new(chain, key));
-                let config = ServerConfig::builder_with_protocol_versions(&[version])
+                let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                    .with_protocol_versions(&[version])
+                    .unwrap()
                     .with_no_client_auth()
                     .with_cert_resolver(Arc::new(shown));
                 let (here, there) = tokio::io::duplex(1 << 16);

@@ -101,7 +101,9 @@ impl SessionOptions {
         let newer = PARAMETERS_SINCE.iter().chain(superuser);
         let newer = newer.filter(|(since, ..)| self.major >= *since);
         let parameters = [("statement_timeout", timeout)].into_iter();
-        let writable = Some(("default_transaction_read_only", "off")).filter(|_| self.is_writable);
+        let writable = self
+            .is_writable
+            .then_some(("default_transaction_read_only", "off"));
         let parameters = parameters.chain(writable).chain(PARAMETERS.iter().copied());
         let parameters = parameters.chain(newer.map(|(_, name, value)| (*name, *value)));
         parameters

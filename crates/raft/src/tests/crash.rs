@@ -26,7 +26,7 @@ async fn member_process() {
     let addr = config.self_addr.clone().unwrap();
     let node = RaftNode::start(config).await.unwrap();
     let store = node.store();
-    for number in 1.. {
+    for number in 1..u32::MAX {
         set(
             &*store,
             &format!("/count/{addr}"),

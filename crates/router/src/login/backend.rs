@@ -154,10 +154,11 @@ pub(super) async fn log_in(
 fn startup_packet(identity: &Identity, read_only: bool, options: &[u8]) -> Vec<u8> {
     // The server reads only the last `options`, in which the client's own must come last.
     let texts: Vec<_> = identity.parameters.split(|byte| *byte == 0).collect();
-    let own = texts
-        .chunks_exact(2)
-        .rfind(|pair| pair[0] == b"options")
-        .map_or(&b""[..], |pair| pair[1]);
+    let (pairs, _) = texts.as_chunks();
+    let own = pairs
+        .iter()
+        .rfind(|[name, _]| *name == b"options")
+        .map_or(&b""[..], |[_, value]| value);
     let options = if options.is_empty() {
         Vec::new()
     } else {

@@ -82,7 +82,7 @@ impl Database {
     /// Returns whether the caller is the one session that makes the comparison that is due.
     pub(super) fn claim(&self, now: u64) -> bool {
         let next = |due| (now >= due).then_some(now + CHECK_INTERVAL.as_millis() as u64);
-        self.due.fetch_update(Relaxed, Relaxed, next).is_ok()
+        self.due.try_update(Relaxed, Relaxed, next).is_ok()
     }
 
     /// Waits for a comparison that another session is making on this server. No other one begins there while the result exists.

@@ -133,7 +133,7 @@ impl Subject {
         }
         cluster.start_all()?;
         // A slow archive and Patroni's loop make the rest of the start a wait.
-        let turn = Some(turn).filter(|_| !case.has(Variant::Defaults));
+        let turn = (!case.has(Variant::Defaults)).then_some(turn);
         cluster.create_ledger(cluster.wait_healthy().await?).await?;
         drop(turn);
         let settled_at = Instant::now() + ttl;
@@ -256,7 +256,7 @@ impl Subject {
             Fault::HostLost | Fault::StandbyLost => !is_primacy,
             _ => false,
         };
-        let mut turn = Some(TURN.lock().await).filter(|_| !waits);
+        let mut turn = (!waits).then_some(TURN.lock().await);
         let leader = self.cluster.leader().await?;
         let mut writers = self.start_writers();
         let limit = self.cluster.timing.recovery();
@@ -349,8 +349,7 @@ impl Subject {
     /// Cuts off the synchronous standby of an idle primary, and returns how many seconds the next commit takes.
     async fn first_commit(&self, number: usize) -> Result<f64> {
         let cluster = &self.cluster;
-        let _turn =
-            Some(TURN.lock().await).filter(|_| self.implementation == Implementation::Primacy);
+        let _turn = (self.implementation == Implementation::Primacy).then_some(TURN.lock().await);
         let leader = &cluster.agents[cluster.leader().await?];
         let client = sql::connect(leader.postgres_port, "idle").await?;
         // Each run begins at another point between two observations of the agent.

@@ -70,7 +70,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
             name: &me,
             role: if leads { Role::Primary } else { Role::Replica },
             has_lease: leads,
-            view: Some(view).filter(|_| !is_faulty || case.read_time.is_some()),
+            view: (!is_faulty || case.read_time.is_some()).then_some(view),
             global: &case.world.global,
             silence_timeout: case.world.global.primary_silence_timeout,
             promised_until: case.promised_until.map(at),
