@@ -3,7 +3,7 @@
 use std::process::{Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use jiff::{ToSpan, Zoned};
+use jiff::{ToSpan, ZonedDateTime};
 use primacy_testkit::sql::{self, SUPERUSER_PASSWORD};
 use primacy_testkit::{StoreKind, TestCluster};
 use serde_json::{Value, json};
@@ -62,7 +62,7 @@ async fn unsafe_drills_are_refused_and_an_interrupted_one_reports() -> Result<()
         cluster.control(&["drill"]).await?.status.code() == Some(1),
         "no question"
     );
-    let window = Zoned::now()
+    let window = ZonedDateTime::now()
         .checked_add(3.days())?
         .strftime("%a 02:00-04:00")
         .to_string();

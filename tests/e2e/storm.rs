@@ -8,7 +8,7 @@ use anyhow::Result;
 use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, Writer, processes};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::synchrony::{Records, configure};
@@ -94,7 +94,7 @@ async fn round(
         hit.push(primary);
     }
     let more = dice.random_range(0..=most_lost - hit.len());
-    hit.extend(others.iter().copied().choose_multiple(dice, more));
+    hit.extend(others.iter().copied().sample(dice, more));
     let mut frozen = BTreeSet::new();
     for member in &hit {
         let fault = *FAULTS.choose(dice).unwrap_or(&Fault::Lost);

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use primacy_testkit::{StoreKind, TestCluster, programs};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
 /// Sets the first seed.
@@ -79,14 +79,14 @@ fn parameters() -> Vec<(&'static str, Value)> {
 async fn failover_works(seed: u64) -> Result<()> {
     let mut dice = StdRng::seed_from_u64(seed);
     let mut drawn = Map::new();
-    for (name, value) in parameters().into_iter().choose_multiple(&mut dice, 7) {
+    for (name, value) in parameters().into_iter().sample(&mut dice, 7) {
         drawn.insert(name.to_owned(), value);
     }
     if programs::major_version(&programs::postgresql_bin_dir()?)? >= 19 {
         drawn.remove("standard_conforming_strings");
     }
-    let names: Vec<&str> = NAMES.choose_multiple(&mut dice, 2).copied().collect();
-    let directories: Vec<&str> = DIRECTORIES.choose_multiple(&mut dice, 2).copied().collect();
+    let names: Vec<&str> = NAMES.sample(&mut dice, 2).copied().collect();
+    let directories: Vec<&str> = DIRECTORIES.sample(&mut dice, 2).copied().collect();
     let mode = [json!(true), json!("quorum")];
     let mode = mode.choose(&mut dice).context("a mode")?;
     let use_unix_socket = dice.random_bool(0.5);

@@ -141,7 +141,7 @@ async fn write_history(
         .map(|line| (line.timeline, line.switch_lsn, line.reason))
         .collect();
     let promoted_at = promoted_at
-        .to_zoned(jiff::tz::TimeZone::system())
+        .to_zoned_datetime(jiff::tz::TimeZone::system())
         .strftime("%Y-%m-%dT%H:%M:%S%.6f%:z")
         .to_string();
     let result = async {

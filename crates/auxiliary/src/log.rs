@@ -2,7 +2,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 /// A logger with the agent's line format: time, level, text.
 pub(crate) struct Log(Box<dyn Write + Send>);
@@ -33,7 +33,9 @@ impl Log {
     }
 
     fn write(&mut self, level: &str, text: &str) {
-        let now = Zoned::now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string();
+        let now = ZonedDateTime::now()
+            .strftime("%Y-%m-%d %H:%M:%S,%3f")
+            .to_string();
         // A failure to write the log cannot be reported anywhere.
         let _ = writeln!(self.0, "{now} {level}: {text}");
     }

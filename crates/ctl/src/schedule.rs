@@ -1,39 +1,45 @@
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
 use primacy_model::parse_time;
 
 use crate::Failure;
 
 /// `YYYY-MM-DD HH:MM:SS`, local time.
 pub(crate) fn timestamp() -> String {
-    Zoned::now().strftime("%Y-%m-%d %H:%M:%S").to_string()
+    ZonedDateTime::now()
+        .strftime("%Y-%m-%d %H:%M:%S")
+        .to_string()
 }
 
 /// Like [`timestamp`], with the fraction truncated to five digits, as `switchover` prints it.
 pub(crate) fn precise_timestamp() -> String {
-    let mut text = Zoned::now().strftime("%Y-%m-%d %H:%M:%S.%6f").to_string();
+    let mut text = ZonedDateTime::now()
+        .strftime("%Y-%m-%d %H:%M:%S.%6f")
+        .to_string();
     text.pop();
     text
 }
 
 /// The time in a line of the client's own log.
 pub(crate) fn log_timestamp() -> String {
-    Zoned::now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string()
+    ZonedDateTime::now()
+        .strftime("%Y-%m-%d %H:%M:%S,%3f")
+        .to_string()
 }
 
 /// An hour from now, in the form that prompts suggest.
 pub(crate) fn suggestion() -> String {
-    let now = Zoned::now();
+    let now = ZonedDateTime::now();
     let later = now.checked_add(1.hour()).unwrap_or(now);
     later.strftime("%Y-%m-%dT%H:%M").to_string()
 }
 
 /// Parses a schedule in the formats of [`parse_time`], by default in local time. Returns `None` for `now` or an empty text. Scripts match
 /// the error text.
-pub(crate) fn parse(text: &str) -> Result<Option<Zoned>, Failure> {
+pub(crate) fn parse(text: &str) -> Result<Option<ZonedDateTime>, Failure> {
     match text.trim() {
         "" | "now" => Ok(None),
-        trimmed => parse_in(trimmed, &Zoned::now()).map(Some).ok_or_else(|| {
+        trimmed => parse_in(trimmed, &ZonedDateTime::now()).map(Some).ok_or_else(|| {
             Failure::refused(format!(
                 "Unable to parse scheduled timestamp ({text}). It should be in an unambiguous format (e.g. ISO 8601)"
             ))
@@ -43,14 +49,14 @@ pub(crate) fn parse(text: &str) -> Result<Option<Zoned>, Failure> {
 
 /// Parses a past time. A time without a date means its most recent occurrence.
 pub(crate) fn past(text: &str) -> Result<Timestamp, Failure> {
-    past_in(text.trim(), &Zoned::now()).ok_or_else(|| {
+    past_in(text.trim(), &ZonedDateTime::now()).ok_or_else(|| {
         Failure::refused(format!(
             "{text:?} is no time: write 2026-11-21T02:13, with an offset if it is not local time, or 02:13"
         ))
     })
 }
 
-fn past_in(text: &str, now: &Zoned) -> Option<Timestamp> {
+fn past_in(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
     let at = parse_in(text, now)?;
     let yesterday = now.checked_sub(1.day()).ok()?;
     // The reference day changes the result only if the text has no date.
@@ -60,14 +66,14 @@ fn past_in(text: &str, now: &Zoned) -> Option<Timestamp> {
     }
 }
 
-fn parse_in(text: &str, now: &Zoned) -> Option<Zoned> {
+fn parse_in(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let (local, offset) = parse_time(text, now.date())?;
     let zone = offset.map_or_else(|| now.time_zone().clone(), TimeZone::fixed);
-    local.to_zoned(zone).ok()
+    local.to_zoned_datetime(zone).ok()
 }
 
 /// ISO 8601 with an offset, as it goes over the wire; `separator` stands between date and time.
-pub(crate) fn iso_8601(at: &Zoned, separator: char) -> String {
+pub(crate) fn iso_8601(at: &ZonedDateTime, separator: char) -> String {
     let date = at.strftime("%Y-%m-%d");
     let time = at.strftime("%H:%M:%S");
     let fraction = match at.subsec_nanosecond() / 1000 {
@@ -82,7 +88,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn now() -> Zoned {
+    fn now() -> ZonedDateTime {
         "2026-11-20T23:00:00+01:00[Europe/Berlin]".parse().unwrap()
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use itertools::Itertools;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::account::Executable;
 

@@ -117,7 +117,7 @@ fn parse_log(log: &str, member: &str) -> Vec<(Level, Event)> {
     let event = |line: &str| {
         let (time, rest) = line.split_at_checked(23)?;
         let at: DateTime = time.replace(',', ".").parse().ok()?;
-        let at = at.to_zoned(TimeZone::UTC).ok()?.timestamp();
+        let at = at.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp();
         let (level, text) = rest.trim_start().split_once(": ")?;
         let (level, text) = match level {
             "INFO" | "DEBUG" => (Level::Usual, text.to_owned()),

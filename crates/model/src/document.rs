@@ -205,7 +205,7 @@ fn iso_8601(at: &ScheduledAt) -> String {
                 .ok()
                 .and_then(|pieces| pieces.to_numeric_offset());
             let zone = TimeZone::fixed(offset.unwrap_or(Offset::UTC));
-            let at = timestamp.to_zoned(zone);
+            let at = timestamp.to_zoned_datetime(zone);
             let form = match at.subsec_nanosecond() / 1000 {
                 0 => "%Y-%m-%dT%H:%M:%S%:z",
                 _ => "%Y-%m-%dT%H:%M:%S%.6f%:z",

@@ -109,7 +109,7 @@ impl ScheduledAt {
         let trimmed = text.trim();
         let timestamp = trimmed.parse::<Timestamp>().ok().or_else(|| {
             let civil: civil::DateTime = trimmed.parse().ok()?;
-            Some(civil.to_zoned(zone.clone()).ok()?.timestamp())
+            Some(civil.to_zoned_datetime(zone.clone()).ok()?.timestamp())
         });
         match timestamp {
             Some(timestamp) => ScheduledAt::At {

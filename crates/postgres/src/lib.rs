@@ -8,6 +8,7 @@
 mod archive;
 pub mod backup;
 mod bootstrap;
+mod checksum;
 mod citus;
 mod config;
 mod data;

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use openraft::{BasicNode, CommittedLeaderId, Entry, EntryPayload};
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{
+    CompactionMode, Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -189,7 +191,7 @@ impl Disk {
             .create(&path)
             .map_err(|error| open_error(&path, error))?;
         if fs::metadata(&path).is_ok_and(|file| file.len() > COMPACT_BYTES)
-            && let Err(error) = db.compact()
+            && let Err(error) = db.compact(CompactionMode::Balanced)
         {
             tracing::warn!("raft: {} was not compacted: {error}", path.display());
         }
@@ -479,7 +481,7 @@ impl Disk {
         self.read(|txn| {
             let log = txn.open_table(LOG)?;
             let range = (range.start_bound().cloned(), range.end_bound().cloned());
-            log.range::<u64>(range)?
+            log.range(range)?
                 .map(|row| decode(row?.1.value()))
                 .collect()
         })

@@ -3,6 +3,7 @@
 use std::fmt::{Display, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::SystemTime;
 
 use primacy_net::{
     Bytes, Full, HeaderValue, Request, RequestBody, Response, ServerLimits, StatusCode, header,
@@ -34,7 +35,7 @@ pub(crate) async fn serve(router: Arc<Router>, listener: TcpListener) {
 /// Adds the certificate to the reasons of the routes. Only those delay a handover, because the former process has expired too.
 fn why_unready(router: &Router) -> Option<String> {
     let end = router.certificate.lock().as_ref().map(|it| it.end);
-    end.filter(|it| std::time::SystemTime::from(*it) < std::time::SystemTime::now())
+    end.filter(|it| SystemTime::try_from(*it).is_ok_and(|end| end < SystemTime::now()))
         .map(|it| format!("its certificate expired on {}", it.strftime("%F %H:%M UTC")))
         .or_else(|| router.routes.why_unready())
 }

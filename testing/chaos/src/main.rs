@@ -24,7 +24,7 @@ use primacy_testkit::transactions::Transactions;
 use primacy_testkit::{
     Agent, ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
@@ -242,7 +242,7 @@ async fn disturb(
 /// so they do not shift the schedule.
 fn configure(
     options: &Options,
-    dice: &mut impl Rng,
+    dice: &mut impl RngExt,
 ) -> Result<(ClusterBuilder, String, Option<usize>)> {
     use StoreKind::{Embedded, Etcd3};
     let is_flexible = options
@@ -361,6 +361,6 @@ fn log(text: &str) {
 
 /// Returns the local time of day of a past instant, for comparison with the members' logs.
 fn clock(instant: Instant) -> String {
-    let time = jiff::Zoned::now().time() - instant.elapsed();
+    let time = jiff::ZonedDateTime::now().time() - instant.elapsed();
     format!("{time:.3}")
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::data_loss::DataLoss;
 use crate::tampering::Tampering;
@@ -132,12 +132,12 @@ pub(crate) enum Part {
     Host,
 }
 
-pub(crate) fn pick<T: Copy>(dice: &mut impl Rng, choices: &[T]) -> T {
+pub(crate) fn pick<T: Copy>(dice: &mut impl RngExt, choices: &[T]) -> T {
     choices[dice.random_range(0..choices.len())]
 }
 
 /// Returns one to five faults for a healthy cluster, in order. With more, the cluster would rarely have commits to lose.
-pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+pub(crate) fn burst(dice: &mut impl RngExt, ttl: Duration) -> Vec<Fault> {
     let ttl_ms = ttl.as_secs() * 1000;
     let (short, medium, long) = ((500, 2000), (2000, ttl_ms), (ttl_ms, 2 * ttl_ms));
     // Most bursts begin late, because only a leader that has led for `ttl` is replaced fast.
@@ -172,7 +172,7 @@ pub(crate) fn burst(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
 }
 
 /// Returns a switchover. Its candidate may have lost its stream, and either member may lose its power in the middle.
-pub(crate) fn switchover(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+pub(crate) fn switchover(dice: &mut impl RngExt, ttl: Duration) -> Vec<Fault> {
     let rank = pick(dice, &[1, 1, 2]);
     let request = Fault {
         at: time(dice, &[(300, 1500), (1500, 5000)]),
@@ -205,7 +205,7 @@ pub(crate) fn switchover(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
 }
 
 /// Returns the loss of the leader's host, which tests the promise of `check`. The disk of a standby may have a fault by then.
-pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
+pub(crate) fn loss(dice: &mut impl RngExt, ttl: Duration) -> Vec<Fault> {
     let loss = Fault {
         at: ttl + time(dice, &[(2000, 6000)]),
         lasts: ttl + 2 * GRACE,
@@ -234,7 +234,7 @@ pub(crate) fn loss(dice: &mut impl Rng, ttl: Duration) -> Vec<Fault> {
 }
 
 /// Returns a tampering. Its delay varies the time until the next pass of the agent.
-pub(crate) fn tampering(dice: &mut impl Rng) -> Vec<Fault> {
+pub(crate) fn tampering(dice: &mut impl RngExt) -> Vec<Fault> {
     vec![Fault {
         at: time(dice, &[(0, 2000)]),
         lasts: Duration::ZERO,
@@ -244,7 +244,7 @@ pub(crate) fn tampering(dice: &mut impl Rng) -> Vec<Fault> {
 }
 
 /// Returns the loss of the leader's data.
-pub(crate) fn data_loss(dice: &mut impl Rng) -> Vec<Fault> {
+pub(crate) fn data_loss(dice: &mut impl RngExt) -> Vec<Fault> {
     use DataLoss::*;
     vec![Fault {
         at: time(dice, &[(0, 2000)]),
@@ -254,17 +254,17 @@ pub(crate) fn data_loss(dice: &mut impl Rng) -> Vec<Fault> {
     }]
 }
 
-fn disk_fault(dice: &mut impl Rng) -> Kind {
+fn disk_fault(dice: &mut impl RngExt) -> Kind {
     use DiskFault::*;
     Kind::Disk(pick(dice, &[Full, Full, NoInodes, ReadOnly]))
 }
 
-fn time(dice: &mut impl Rng, ranges_ms: &[(u64, u64)]) -> Duration {
+fn time(dice: &mut impl RngExt, ranges_ms: &[(u64, u64)]) -> Duration {
     let (least, most) = pick(dice, ranges_ms);
     Duration::from_millis(dice.random_range(least..most))
 }
 
-fn kind(dice: &mut impl Rng) -> Kind {
+fn kind(dice: &mut impl RngExt) -> Kind {
     use {Direction::*, Part::*, Traffic::*};
     let backend = Backend(dice.random_range(0..100));
     let part = pick(dice, &[Agent, Postmaster, backend, Server, Host, Host]);

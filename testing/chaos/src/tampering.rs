@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{Agent, Signal, TestCluster, processes, sql, wait_until};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 
 use crate::log;
@@ -79,7 +79,7 @@ struct State {
 }
 
 impl Tampering {
-    pub(crate) fn draw(dice: &mut impl Rng) -> Self {
+    pub(crate) fn draw(dice: &mut impl RngExt) -> Self {
         use Change::*;
         let ((file, text), (setting, value)) = (pick(dice, &OWNED_FILES), pick(dice, &SETTINGS));
         let (subject, change) = match dice.random_range(0..16) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use primacy_ha::{Machine, OperatorRequest, RewindState};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use primacy_model::Version;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::clients::Clients;

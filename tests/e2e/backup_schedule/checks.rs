@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use primacy_model::{Problem, Severity};
 use primacy_testkit::{sql, wait_until};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use primacy_testkit::client::output;
 use primacy_testkit::programs::{CTL_COMMAND, CommandLine};
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Failover, StoreKind, TestCluster};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::json;
 

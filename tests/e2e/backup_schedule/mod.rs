@@ -19,7 +19,7 @@ use anyhow::{Context, Result};
 use jiff::Timestamp;
 use primacy_testkit::programs::{self, upgrade_target};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::checks::Tally;
 use self::hosts::{Hosts, Layout};

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use primacy_model::Problem;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{Failover, sql, wait_until};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::sleep;
 use tokio_postgres::Client;

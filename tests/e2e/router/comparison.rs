@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use primacy_testkit::{TestCluster, sql};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::wire::Wire;

@@ -11,7 +11,7 @@ use primacy_testkit::certificates::Certificates;
 use primacy_testkit::{Agent, Router, Signal, StoreKind, TestCluster, programs, sql, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};

@@ -266,7 +266,7 @@ fn replayed_time(wal: &WalStatus) -> Option<String> {
 /// Converts `2026-11-20 23:13:29.13+00` to `2026-11-20 23:13:29.130000+00:00`. For another `DateStyle`, it formats `instant` in UTC.
 fn time_text(text: Option<&str>, instant: Option<Timestamp>) -> Option<String> {
     text.and_then(isoformat).or_else(|| {
-        let instant = instant?.to_zoned(jiff::tz::TimeZone::UTC);
+        let instant = instant?.to_zoned_datetime(jiff::tz::TimeZone::UTC);
         isoformat(&instant.strftime("%Y-%m-%d %H:%M:%S%.6f+00").to_string())
     })
 }

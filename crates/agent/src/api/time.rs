@@ -22,7 +22,7 @@ impl Schedule {
                                   It should be in an unambiguous format, e.g. ISO 8601";
         let (local, offset) = value
             .as_str()
-            .and_then(|text| parse_time(text, now.to_zoned(TimeZone::system()).date()))
+            .and_then(|text| parse_time(text, now.to_zoned_datetime(TimeZone::system()).date()))
             .ok_or_else(|| Answer::text(422, UNPARSABLE))?;
         let offset = offset.ok_or_else(|| {
             Answer::text(

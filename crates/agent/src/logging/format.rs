@@ -165,7 +165,7 @@ fn attribute(
 }
 
 fn time(record: &Record, dateformat: Option<&str>, zone: &TimeZone) -> String {
-    let zoned = record.time.to_zoned(zone.clone());
+    let zoned = record.time.to_zoned_datetime(zone.clone());
     let configured = dateformat.and_then(|format| jiff::fmt::strtime::format(format, &zoned).ok());
     configured.unwrap_or_else(|| {
         format!(

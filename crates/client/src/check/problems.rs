@@ -18,7 +18,7 @@ pub fn problem_lines(problems: &[Problem]) -> Vec<String> {
         .unwrap_or_default();
     let line = |problem: &Problem| {
         let since = problem.since.map(|at| {
-            at.to_zoned(local_time_zone())
+            at.to_zoned_datetime(local_time_zone())
                 .strftime(" since %F %H:%M")
                 .to_string()
         });

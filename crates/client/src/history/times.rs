@@ -9,7 +9,9 @@ pub fn time(at: Timestamp, zone: &TimeZone, date: bool) -> String {
     } else {
         "%H:%M:%S.%3f"
     };
-    at.to_zoned(zone.clone()).strftime(format).to_string()
+    at.to_zoned_datetime(zone.clone())
+        .strftime(format)
+        .to_string()
 }
 
 /// `1.4 s`, `2 min 5 s`, `3 h 10 min`.

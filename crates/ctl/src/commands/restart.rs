@@ -1,4 +1,4 @@
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use primacy_client::members::names;
 use primacy_client::operations::{self, Status};
 use primacy_client::{Remote, global_config};
@@ -57,8 +57,10 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
 
     let body = body(context, scheduled.as_ref(), version, pending);
     // Members reject a time in the past, so do not cancel their existing schedule for it.
-    let moves =
-        context.options.is_set("force") && scheduled.as_ref().is_some_and(|at| *at > Zoned::now());
+    let moves = context.options.is_set("force")
+        && scheduled
+            .as_ref()
+            .is_some_and(|at| *at > ZonedDateTime::now());
     // PostgreSQL may refuse to start with its new settings. Then the leader must still run with the old ones.
     members.sort_by_key(leads);
     let mut silent = Vec::new();
@@ -83,7 +85,7 @@ fn leads(member: &Member) -> bool {
     role.is_some_and(|role| role.accepts_writes() || role == Role::StandbyLeader)
 }
 
-async fn choose_time(context: &mut Context) -> Result<Option<Zoned>, Failure> {
+async fn choose_time(context: &mut Context) -> Result<Option<ZonedDateTime>, Failure> {
     let question = format!(
         "When should the restart take place (e.g. {}) ",
         suggestion()
@@ -95,7 +97,7 @@ async fn choose_time(context: &mut Context) -> Result<Option<Zoned>, Failure> {
 async fn confirm(
     context: &mut Context,
     members: &[Member],
-    scheduled: Option<&Zoned>,
+    scheduled: Option<&ZonedDateTime>,
     pending: bool,
 ) -> Result<(), Failure> {
     let names = names(members);
@@ -125,7 +127,7 @@ async fn choose_version(context: &mut Context) -> Result<Option<String>, Failure
 
 fn body(
     context: &Context,
-    scheduled: Option<&Zoned>,
+    scheduled: Option<&ZonedDateTime>,
     version: Option<String>,
     pending: bool,
 ) -> Value {

@@ -72,7 +72,7 @@ fn sentences(
     for (members, record) in entries {
         let date = record
             .at
-            .to_zoned(zone.clone())
+            .to_zoned_datetime(zone.clone())
             .strftime("%Y-%m-%d")
             .to_string();
         if date != day {

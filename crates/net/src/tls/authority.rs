@@ -123,7 +123,7 @@ fn parameters(name: &str, hosts: &[&str], end: Timestamp) -> Result<CertificateP
     parameters.distinguished_name = DistinguishedName::new();
     parameters.distinguished_name.push(DnType::CommonName, name);
     parameters.not_before = (SystemTime::now() - CLOCK_MARGIN).into();
-    parameters.not_after = SystemTime::from(end).into();
+    parameters.not_after = SystemTime::try_from(end).map_err(failed)?.into();
     Ok(parameters)
 }
 

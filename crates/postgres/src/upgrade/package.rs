@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use walkdir::WalkDir;
 
 use super::Cancellation;
 use super::layout::{Layout, is_number};
 use crate::Error;
+use crate::checksum::sha256;
 use crate::config::files;
 use crate::data::directories::{CLUSTER_ENTRIES, create_directory, entries, name};
 
@@ -289,11 +289,9 @@ pub(super) fn open(package: &Path) -> Result<impl BufRead + use<>, Error> {
 
 /// Returns the SHA-256 of a file in hexadecimal.
 pub(super) fn digest(path: &Path) -> Result<String, Error> {
-    let mut hasher = Sha256::new();
     File::open(path)
-        .and_then(|mut file| io::copy(&mut file, &mut hasher))
-        .map_err(Error::file("read", path))?;
-    Ok(format!("{:x}", hasher.finalize()))
+        .and_then(sha256)
+        .map_err(Error::file("read", path))
 }
 
 pub(super) fn create_file(path: &Path, mode: u32) -> io::Result<File> {
@@ -316,10 +314,11 @@ fn copy_exactly(from: &mut impl Read, to: &mut impl Write, length: u64) -> io::R
 
 /// Lists `root` and everything below it, relative to the data directory. Follows no link below `root`.
 fn walk(data_dir: &Path, root: &str) -> Result<Vec<(String, fs::Metadata)>, Error> {
-    let describe = |entry: walkdir::Result<walkdir::DirEntry>| {
+    let describe = |entry: Result<walkdir::DirEntry, walkdir::Error>| {
         let entry = entry?;
         let path = entry.path().strip_prefix(data_dir).unwrap_or(entry.path());
-        Ok((path.to_string_lossy().into_owned(), entry.metadata()?))
+        let metadata = fs::symlink_metadata(entry.path())?;
+        Ok((path.to_string_lossy().into_owned(), metadata))
     };
     let root = data_dir.join(root);
     let listed: io::Result<_> = WalkDir::new(&root).into_iter().map(describe).collect();

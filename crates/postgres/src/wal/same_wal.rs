@@ -10,9 +10,9 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use primacy_model::{Lsn, Timeline};
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
+use crate::checksum::sha256;
 use crate::sql::connection::Connection;
 use crate::wal::divergence::LocalPosition;
 use crate::wal::{ValidWal, segment_name};
@@ -93,14 +93,7 @@ impl Server {
         self.disk("reading the last WAL segment", deadline, move || {
             let digest = |mut file: File| -> std::io::Result<String> {
                 file.seek(SeekFrom::Start(part.offset))?;
-                let mut hasher = Sha256::new();
-                std::io::copy(&mut file.take(part.length), &mut hasher)?;
-                let hex = hasher
-                    .finalize()
-                    .iter()
-                    .map(|byte| format!("{byte:02x}"))
-                    .collect();
-                Ok(hex)
+                sha256(file.take(part.length))
             };
             match File::open(&path).and_then(digest) {
                 Ok(digest) => Ok(Some(digest)),

@@ -9,7 +9,7 @@ use openraft::{BasicNode, Entry, EntryPayload, Membership};
 use primacy_dcs::{Condition, Outcome, StoreMemberState};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::hosts::{Host, Node, Origin, poll};
 use primacy_testkit::programs::{major_version, postgresql_bin_dir};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::schedule::{Variant, Work};

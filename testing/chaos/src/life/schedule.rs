@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, Error, Result};
 use primacy_testkit::hosts::{Host, Layout, Resource};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::schedule::pick;
 
@@ -237,7 +237,7 @@ impl Plan {
     pub(super) fn next(
         &self,
         done: &[Step],
-        dice: &mut impl Rng,
+        dice: &mut impl RngExt,
         is_possible: impl Fn(Step) -> bool,
     ) -> Option<Step> {
         match self {
@@ -256,7 +256,7 @@ impl Plan {
     }
 }
 
-pub(super) fn layout(dice: &mut impl Rng) -> Result<Layout> {
+pub(super) fn layout(dice: &mut impl RngExt) -> Result<Layout> {
     let hosts = [
         "member member",
         "member member witness",
@@ -272,7 +272,7 @@ pub(super) fn layout(dice: &mut impl Rng) -> Result<Layout> {
     format!("{} {}", pick(dice, &["init", "adopt"]), pick(dice, &hosts)).parse()
 }
 
-fn draw<T: Copy>(table: &[(T, &str, usize)], dice: &mut impl Rng) -> T {
+fn draw<T: Copy>(table: &[(T, &str, usize)], dice: &mut impl RngExt) -> T {
     let lots = table.iter().flat_map(|it| std::iter::repeat_n(it.0, it.2));
     pick(dice, &Vec::from_iter(lots))
 }

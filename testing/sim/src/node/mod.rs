@@ -16,7 +16,7 @@ use primacy_config::Watchdog;
 use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, StandbyWatch};
 use primacy_leases::Leases;
 use primacy_model::{PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Map, Value};
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::civil::{DateTime, Time, Weekday};
 
 /// Time between two readings of the clock. One long sleep would miss a change of the clock.
@@ -43,7 +43,7 @@ impl Window {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.contains(Zoned::now().datetime())
+        self.contains(ZonedDateTime::now().datetime())
     }
 
     /// Waits until the window is open, which takes less than a week.

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use data_encoding::HEXLOWER;
 use itertools::Itertools;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -32,8 +33,8 @@ pub(super) fn wrap(format: u32, content: &Value) -> String {
     let json = content.to_string();
     let mut lines = json.as_bytes().chunks(57).map(|it| STANDARD.encode(it));
     format!(
-        "{MAGIC} {format} {:x}\n{}\n",
-        Sha256::digest(&json),
+        "{MAGIC} {format} {}\n{}\n",
+        checksum_of(json.as_bytes()),
         lines.join("\n")
     )
 }
@@ -86,7 +87,11 @@ fn decode(text: &str) -> Option<Value> {
     let bytes = STANDARD.decode(body).ok()?;
     let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
     let content = values.next()?.ok()?;
-    (format!("{:x}", Sha256::digest(&bytes[..values.byte_offset()])) == checksum).then_some(content)
+    (checksum_of(&bytes[..values.byte_offset()]) == checksum).then_some(content)
+}
+
+fn checksum_of(json: &[u8]) -> String {
+    HEXLOWER.encode(&Sha256::digest(json))
 }
 
 #[cfg(test)]

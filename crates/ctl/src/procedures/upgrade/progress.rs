@@ -121,7 +121,7 @@ impl Printer {
         if self.last.insert(member.cloned(), text.clone()).as_ref() == Some(&text) {
             return Ok(());
         }
-        let time = jiff::Zoned::now().strftime("%H:%M:%S");
+        let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S");
         let phase = self.phase.map_or("", UpgradePhase::as_str);
         let name = member.map_or_else(String::new, |name| format!("{name}: "));
         context.print(format!("{time}  {phase:10}  {name}{text}"))

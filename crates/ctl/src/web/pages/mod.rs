@@ -146,7 +146,7 @@ fn frame(app: &App, title: &str, cluster: Option<&ClusterId>, body: Markup) -> M
                 }
                 main { (body) }
                 footer {
-                    "Primacy " (env!("CARGO_PKG_VERSION")) " · Times are in " (jiff::Zoned::now().strftime("%Z"))
+                    "Primacy " (env!("CARGO_PKG_VERSION")) " · Times are in " (jiff::ZonedDateTime::now().strftime("%Z"))
                 }
             }
         }

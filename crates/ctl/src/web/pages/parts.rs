@@ -44,7 +44,9 @@ pub(super) fn prose(text: &str) -> Markup {
 }
 
 pub(super) fn formatted(at: Timestamp, format: &str) -> String {
-    at.to_zoned(TimeZone::system()).strftime(format).to_string()
+    at.to_zoned_datetime(TimeZone::system())
+        .strftime(format)
+        .to_string()
 }
 
 /// Returns a time, with its date unless that is today.

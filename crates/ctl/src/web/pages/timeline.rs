@@ -53,7 +53,10 @@ pub(super) fn draw(
     let lanes: BTreeSet<&str> = members
         .chain(periods.iter().filter_map(|it| it.leader))
         .collect();
-    let (offset, step) = (i64::from(jiff::Zoned::now().offset().seconds()), step * 60);
+    let (offset, step) = (
+        i64::from(jiff::ZonedDateTime::now().offset().seconds()),
+        step * 60,
+    );
     let ticks = (1..).map_while(|index| {
         Timestamp::from_second(((start.as_second() + offset) / step + index) * step - offset).ok()
     });
