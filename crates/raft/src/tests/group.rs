@@ -181,13 +181,15 @@ async fn a_leader_that_is_cut_off_serves_nothing() {
     set(&*group.store(0), "/k", "old").await;
     let old = group.wait_for_leader().await;
     group.cut(old, true);
-    let stale = group.store(old).read("/k", short()).await;
-    assert!(is_unavailable(&stale), "{stale:?}");
     let lost = group
         .store(old)
         .write(put("/k", "lost", Condition::Always), short())
         .await;
-    assert!(matches!(lost, Err(StoreError::Unknown { .. })), "{lost:?}");
+    // The leader takes writes into its log for half a second after the last response of a majority, and then refuses them.
+    let is_unknown = matches!(lost, Err(StoreError::Unknown { .. }));
+    assert!(is_unknown || is_unavailable(&lost), "{lost:?}");
+    let stale = group.store(old).read("/k", short()).await;
+    assert!(is_unavailable(&stale), "{stale:?}");
     let other = (old + 1) % 3;
     set(&*group.store(other), "/k", "new").await;
     group.cut(old, false);
