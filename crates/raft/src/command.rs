@@ -26,6 +26,13 @@ pub(crate) struct Command {
     pub(crate) level: u32,
 }
 
+/// openraft logs its entries in this form, which omits the values, because they may contain passwords.
+impl std::fmt::Display for Command {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "a command of epoch {} at {} ms", self.reign, self.at)
+    }
+}
+
 /// The effect of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {

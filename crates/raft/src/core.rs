@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::ReadPolicy;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::raft::AppendError;
+use openraft::rt::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use primacy_dcs::{WatchEvent, boottime};
 use tokio::sync::{Notify, broadcast, mpsc};
@@ -23,7 +26,7 @@ use crate::faults::Faults;
 use crate::handshake::Identity;
 use crate::level;
 use crate::members::{self, MemberChange, Membership, everyone};
-use crate::message::{Body, Call, Reply, Request};
+use crate::message::{AppendResponse, Body, Call, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
 use crate::probes::Probes;
 use crate::proposals::Proposals;
@@ -161,10 +164,17 @@ impl Core {
         match request {
             Request::Append { group, rpc } => match self.follow(group).await {
                 Some(reason) => unavailable(reason),
-                None => raft
-                    .append_entries(rpc)
-                    .await
-                    .map_or_else(unavailable, Reply::Appended),
+                None => match raft.append_entries(rpc).await {
+                    // The result names the last entry of the request.
+                    Ok(Ok(_)) => Reply::Appended(AppendResponse::Success),
+                    Ok(Err(AppendError::Conflict { .. })) => {
+                        Reply::Appended(AppendResponse::Conflict)
+                    }
+                    Ok(Err(AppendError::HigherVote(vote))) => {
+                        Reply::Appended(AppendResponse::HigherVote(vote))
+                    }
+                    Err(error) => unavailable(error),
+                },
             },
             Request::Vote { group, rpc } => match self.foreign(group.as_deref()) {
                 Some(reason) => unavailable(reason),
@@ -186,7 +196,7 @@ impl Core {
                         vote,
                         Snapshot {
                             meta,
-                            snapshot: state,
+                            snapshot: *state,
                         },
                     )
                     .await
@@ -401,7 +411,7 @@ impl Core {
         let asked = node_id(&leader);
         let mut metrics = raft.server_metrics();
         let replaced = async {
-            let other = metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != asked));
+            let other = metrics.wait_until(|it| it.current_leader.is_some_and(|id| id != asked));
             other.await.is_ok()
         };
         tokio::select! {
@@ -419,7 +429,7 @@ impl Core {
         prefix: &str,
         deadline: Instant,
     ) -> Reply {
-        match timeout_at(deadline, raft.ensure_linearizable()).await {
+        match timeout_at(deadline, raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Reply::Items(incarnation.replica.read(|state| {
                 let below = state.keys.range(prefix.to_owned()..);
                 let below = below.take_while(|(key, _)| key.starts_with(prefix));
@@ -473,7 +483,14 @@ impl Core {
     }
 
     pub(crate) fn metrics(&self) -> Option<Metrics> {
-        Some(self.incarnation().raft.get()?.metrics().borrow().clone())
+        Some(
+            self.incarnation()
+                .raft
+                .get()?
+                .metrics()
+                .borrow_watched()
+                .clone(),
+        )
     }
 
     /// Returns why this member does not participate, or `None` if it does.
@@ -525,10 +542,16 @@ pub(crate) async fn propose_at_level(
     };
     match timeout_at(deadline, raft.client_write(command)).await {
         Ok(Ok(done)) => Ok(done.data),
-        // The entry never reached the log, or another leader has permanently overwritten it.
-        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-            Err(unavailable("the leader has just changed"))
+        // The entry never reached the log.
+        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refusal)))) => {
+            Err(unavailable(match refusal.reason {
+                ForwardReason::LeaseExpired => "the leader of the embedded store finds no majority",
+                _ => "the leader has just changed",
+            }))
         }
+        Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => Err(Reply::Lost {
+            reason: "the leader was replaced before a majority confirmed the write".into(),
+        }),
         Ok(Err(error)) => Err(Reply::Lost {
             reason: error.to_string(),
         }),

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use openraft::{BasicNode, CommittedLeaderId, Entry, EntryPayload};
+use openraft::alias::EntryPayloadOf;
+use openraft::{BasicNode, EntryPayload};
 use parking_lot::{Mutex, RwLock};
 use redb::{
     CompactionMode, Database, DatabaseError, ReadableDatabase, ReadableTable, TableDefinition,
@@ -23,7 +24,7 @@ use crate::config::node_id;
 use crate::level::{LEVEL, is_zero};
 use crate::machine::State;
 use crate::members::Membership;
-use crate::types::{Group, LogId, SnapshotMeta, Vote};
+use crate::types::{Entry, Group, LeaderId, LogId, SnapshotMeta, Vote};
 
 /// The newest format. Format 2 may contain what members of level 0 do not understand ([`crate::level`]); otherwise it is
 /// format 1. A file gets format 2 together with the first such content, so that an older release refuses it.
@@ -78,6 +79,12 @@ pub(crate) struct Disk {
 pub(crate) struct DiskError {
     path: PathBuf,
     reason: String,
+}
+
+impl From<DiskError> for std::io::Error {
+    fn from(error: DiskError) -> Self {
+        Self::other(error)
+    }
 }
 
 /// A member's vote and log position. Members of release 0.1.0 neither send nor read `group` and `changes`.
@@ -281,7 +288,7 @@ impl Disk {
                 if text
                     .windows(MEMBERSHIP.len())
                     .any(|part| part == MEMBERSHIP)
-                    && let Entry::<Group> {
+                    && let Entry {
                         log_id,
                         payload: EntryPayload::Membership(membership),
                     } = decode(text)?
@@ -351,6 +358,26 @@ impl Disk {
         })
     }
 
+    /// Writes the first entry of a new group. Each of `members` writes an identical one, so that no log is ahead of another in the first
+    /// election. The entry that openraft would write differs, because it names its writer.
+    pub(crate) fn write_first_entry(&self, members: &[String]) -> Result<(), DiskError> {
+        let entry = Entry {
+            log_id: LogId::new(
+                LeaderId {
+                    term: 0,
+                    node_id: 0,
+                },
+                0,
+            ),
+            payload: first_membership(members),
+        };
+        self.write(|txn| {
+            txn.open_table(LOG)?
+                .insert(0, serde_json::to_vec(&entry)?.as_slice())?;
+            Ok(())
+        })
+    }
+
     /// Makes this member the only one of a new group, which keeps everything in this file ([`crate::recovery`]).
     /// `former` names the group that it replaces, if the file does not.
     pub(crate) fn create_group(&self, group: &str, former: Option<&str>) -> Result<(), DiskError> {
@@ -376,19 +403,17 @@ impl Disk {
             },
             level: LEVEL,
         };
-        let node = BasicNode::new(&self.member);
-        let alone = openraft::Membership::new(vec![[id].into()], BTreeMap::from([(id, node)]));
         let names = former.filter(|_| last.is_none()).into_iter().chain([group]);
         let payloads = names
             .map(replace)
             .map(EntryPayload::Normal)
-            .chain([EntryPayload::Membership(alone)]);
+            .chain([first_membership(std::slice::from_ref(&self.member))]);
         self.write(|txn| {
             raise_format(txn, LEVEL)?;
             let mut log = txn.open_table(LOG)?;
             for (index, payload) in (next..).zip(payloads) {
-                let log_id = LogId::new(CommittedLeaderId::new(term, id), index);
-                let entry = Entry::<Group> { log_id, payload };
+                let log_id = LogId::new(LeaderId { term, node_id: id }, index);
+                let entry = Entry { log_id, payload };
                 log.insert(index, serde_json::to_vec(&entry)?.as_slice())?;
             }
             drop(log);
@@ -621,6 +646,12 @@ impl Disk {
             reason: explain(&reason.to_string()),
         })
     }
+}
+
+/// Returns the entry that makes these members the voters.
+fn first_membership(members: &[String]) -> EntryPayloadOf<Group> {
+    let nodes = members.iter().map(|it| (node_id(it), BasicNode::new(it)));
+    EntryPayload::Membership(BTreeMap::from_iter(nodes).into())
 }
 
 fn disk_error(error: DiskError) -> RaftError {

@@ -1,9 +1,9 @@
 //! Gives an election as much time as the disks need.
 //!
-//! A candidate saves its vote, a voter saves it too, and the winner writes twice more before it sends its first message. openraft draws one
-//! election timeout at its start, and begins a new election whenever that has passed, so on slow disks each election would end the previous
-//! one. A member therefore postpones its next candidacy in proportion to the delays that it has observed, which are negligible on fast
-//! disks. It still votes meanwhile, and the time of a candidacy has no effect on Raft's safety.
+//! A candidate saves its vote, a voter saves it too, and the winner writes twice more before it sends its first message. openraft begins a new
+//! election whenever its election timeout has passed, so on slow disks each election would end the previous one. A member therefore postpones
+//! its next candidacy in proportion to the delays that it has observed, which are negligible on fast disks. It still votes meanwhile, and the
+//! time of a candidacy has no effect on Raft's safety.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -82,9 +82,22 @@ impl Elections {
         }
     }
 
+    /// Takes a write to the log that this member has begun at `began`. The leader's heartbeats have waited behind it, while the election timer
+    /// has kept running, so they need time to arrive.
+    pub(crate) fn was_busy(self: &Arc<Self>, began: Instant) {
+        if let Some(raft) = self.raft.get() {
+            let timeout = Duration::from_millis(raft.config().election_timeout_max);
+            self.postpone_by(timeout.min(began.elapsed()));
+        }
+    }
+
     /// Postpones the next candidacy in proportion to the time since `began`.
     fn postpone(self: &Arc<Self>, began: Instant) {
-        let until = Instant::now() + VOTE_TIMEOUT.min(began.elapsed() * PATIENCE);
+        self.postpone_by(VOTE_TIMEOUT.min(began.elapsed() * PATIENCE));
+    }
+
+    fn postpone_by(self: &Arc<Self>, delay: Duration) {
+        let until = Instant::now() + delay;
         let mut state = self.state.lock();
         state.postponed_until = state.postponed_until.max(Some(until));
         drop(state);

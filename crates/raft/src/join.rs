@@ -56,6 +56,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use itertools::Itertools;
+use openraft::rt::WatchReceiver;
 use primacy_dcs::boottime;
 use tokio::time::sleep;
 
@@ -514,7 +515,7 @@ pub(crate) async fn recover(core: Arc<Core>, raft: Raft) {
     };
     let mut metrics = raft.data_metrics();
     if metrics
-        .wait_for(|metrics| metrics.last_applied >= Some(target))
+        .wait_until(|metrics| metrics.last_applied >= Some(target))
         .await
         .is_err()
     {
@@ -532,14 +533,13 @@ pub(crate) async fn recover(core: Arc<Core>, raft: Raft) {
 
 #[cfg(test)]
 mod tests {
-    use openraft::CommittedLeaderId;
-
     use super::*;
+    use crate::types::LeaderId;
 
     const ME: &str = "me:1";
 
     fn log(term: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+        LogId::new(LeaderId { term, node_id: 1 }, index)
     }
 
     /// A member that follows node 1.
@@ -673,7 +673,10 @@ mod tests {
     #[test]
     fn an_old_file_is_as_good_as_a_lost_one() {
         let own = counting(at(3, 7), 20);
-        let mine = CommittedLeaderId::new(3, node_id(ME));
+        let mine = LeaderId {
+            term: 3,
+            node_id: node_id(ME),
+        };
         let proofs = [
             counting(at(9, 99), 21),
             PersistentState {

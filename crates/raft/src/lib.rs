@@ -69,7 +69,6 @@ mod remote_watch;
 mod replica;
 mod reports;
 mod routes;
-mod runtime;
 mod server;
 mod sole_voter;
 mod store;

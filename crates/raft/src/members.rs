@@ -5,17 +5,21 @@
 //!
 //! 1. The new member starts, finds an established group, and waits outside it ([`crate::join`]).
 //! 2. The leader checks the change and adds the member as a learner, which receives the log but does not vote.
-//! 3. Once the learner has caught up, it becomes a voter. openraft uses two entries (joint consensus): until the second is committed, every
+//! 3. Once the learner has caught up, it becomes a voter. This takes two entries (joint consensus): until the second is committed, every
 //!    decision needs majorities of both the old and the new group. A removal starts at this step.
 //!
 //! Each intermediate state is safe if the leader fails. The next leader completes step 3 ([`complete`]), and the operator's command retries
 //! until the change is done. A removed member learns of its removal from the others and stops participating. It cannot win an election,
 //! because its log lacks the removal. A leader that removes itself takes part until that is committed ([`unsent_removal`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools;
-use openraft::{BasicNode, ChangeMembers, StoredMembership};
+use openraft::alias::StoredMembershipOf;
+use openraft::raft::Precondition;
+use openraft::rt::WatchReceiver;
+use openraft::{BasicNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -28,7 +32,7 @@ use crate::level::{self, LEVEL};
 use crate::message::Reply;
 use crate::overview::Standing;
 use crate::sole_voter;
-use crate::types::{LogId, Raft};
+use crate::types::{Group, LogId, Raft};
 
 /// Maximum time for one step. The command repeats its request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +47,7 @@ const COMPLETION_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LAG: u64 = 50;
 
 /// The members according to an entry of the log.
-pub(crate) type Membership = StoredMembership<u64, BasicNode>;
+pub(crate) type Membership = StoredMembershipOf<Group>;
 
 /// A change of the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,13 +236,14 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
         }
         // If this fails, the new member replays the log instead.
         let _ = timeout(STEP_TIMEOUT, compact(raft)).await;
-        let nodes = [(id, BasicNode::new(address))].into();
-        return match commit(raft, ChangeMembers::AddNodes(nodes)).await {
+        let mut nodes = nodes_of(membership);
+        nodes.insert(id, BasicNode::new(address));
+        return match commit(raft, membership, membership.voter_ids().collect(), nodes).await {
             Reply::Answer(_) => unavailable(format!("{address} is copying the data of the store")),
             other => other,
         };
     }
-    let metrics = raft.metrics().borrow().clone();
+    let metrics = raft.metrics().borrow_watched().clone();
     let matching = metrics
         .replication
         .and_then(|all| all.get(&id).copied().flatten());
@@ -257,19 +262,20 @@ async fn add(core: &Core, raft: &Raft, membership: &Membership, address: &str) -
             "{address} has not copied all data of the store yet"
         ));
     }
-    commit(raft, ChangeMembers::AddVoterIds([id].into())).await
+    let after = membership.voter_ids().chain([id]).collect();
+    commit(raft, membership, after, nodes_of(membership)).await
 }
 
 /// Replaces the log by a snapshot, which a new member copies in one message. A long log would delay the handover of a vote.
 async fn compact(raft: &Raft) -> Option<()> {
     let mut metrics = raft.data_metrics();
     let applied = metrics
-        .borrow()
+        .borrow_watched()
         .last_applied
         .filter(|it| it.index > MAX_LAG)?;
     raft.trigger().snapshot().await.ok()?;
     metrics
-        .wait_for(|it| it.snapshot >= Some(applied))
+        .wait_until(|it| it.snapshot >= Some(applied))
         .await
         .ok()?;
     // The other members may still lack the last entries.
@@ -282,7 +288,9 @@ async fn remove(core: &Core, raft: &Raft, membership: &Membership, address: &str
         return Reply::Answer(Answer::Noted);
     }
     if !votes(membership, address) {
-        return commit(raft, ChangeMembers::RemoveNodes([id].into())).await;
+        let mut nodes = nodes_of(membership);
+        nodes.remove(&id);
+        return commit(raft, membership, membership.voter_ids().collect(), nodes).await;
     }
     let mut after = voters(membership);
     after.retain(|member| member != address);
@@ -293,7 +301,8 @@ async fn remove(core: &Core, raft: &Raft, membership: &Membership, address: &str
     if let Some(reason) = lacks_quorum(core, &after, &standings) {
         return refused(reason);
     }
-    commit(raft, ChangeMembers::RemoveVoters([id].into())).await
+    let after = membership.voter_ids().filter(|it| *it != id).collect();
+    commit(raft, membership, after, nodes_of(membership)).await
 }
 
 /// Returns why a host cannot become a member, if so.
@@ -344,12 +353,26 @@ fn lacks_quorum(
     })
 }
 
-/// Commits the change, also if the caller gives up.
-async fn commit(raft: &Raft, changes: ChangeMembers<u64, BasicNode>) -> Reply {
-    let raft = raft.clone();
-    let committing = tokio::spawn(async move { raft.change_membership(changes, false).await });
+type Nodes = BTreeMap<u64, BasicNode>;
+
+fn nodes_of(membership: &Membership) -> Nodes {
+    let nodes = membership.nodes();
+    nodes.map(|(id, node)| (*id, node.clone())).collect()
+}
+
+/// Changes the group from `before` to these voters and members, also if the caller gives up. `nodes` includes a voter that leaves.
+///
+/// openraft would change one voter with a single entry. [`unsent_removal`] needs the joint membership, also in earlier releases.
+async fn commit(raft: &Raft, before: &Membership, voters: BTreeSet<u64>, nodes: Nodes) -> Reply {
+    let (raft, before) = (raft.clone(), before.clone());
+    let committing = tokio::spawn(async move {
+        let mut sets = vec![before.voter_ids().collect(), voters];
+        sets.dedup();
+        let first = append(&raft, &before, sets, nodes).await?;
+        leave_joint(&raft, &first).await
+    });
     match timeout(STEP_TIMEOUT, committing).await {
-        Ok(Ok(Ok(_))) => Reply::Answer(Answer::Noted),
+        Ok(Ok(Ok(()))) => Reply::Answer(Answer::Noted),
         Ok(Ok(Err(error))) => unavailable(error),
         Ok(Err(_)) | Err(_) => Reply::Lost {
             reason: "no majority has confirmed the change yet".into(),
@@ -357,14 +380,41 @@ async fn commit(raft: &Raft, changes: ChangeMembers<u64, BasicNode>) -> Reply {
     }
 }
 
+type ChangeError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Commits and returns a membership, unless another one has replaced `before`.
+async fn append(
+    raft: &Raft,
+    before: &Membership,
+    voters: Vec<BTreeSet<u64>>,
+    nodes: Nodes,
+) -> Result<Membership, ChangeError> {
+    let next = openraft::Membership::new(voters, nodes)?;
+    let unchanged = Precondition::LastMembershipLogId {
+        last_membership_log_id: *before.log_id(),
+    };
+    let written = raft
+        .append_membership(next.clone(), EntryPayload::Blank, [unchanged])
+        .await?;
+    Ok(Membership::new(Some(written.log_id), next))
+}
+
+/// Commits the second entry of a change, if `membership` is a joint one. A member that loses its vote leaves the group.
+async fn leave_joint(raft: &Raft, membership: &Membership) -> Result<(), ChangeError> {
+    if let [old, .., new] = membership.get_joint_config().as_slice() {
+        let mut nodes = nodes_of(membership);
+        nodes.retain(|id, _| new.contains(id) || !old.contains(id));
+        append(raft, membership, vec![new.clone()], nodes).await?;
+    }
+    Ok(())
+}
+
 /// Completes the changes that a former leader has begun, as long as this member leads.
 pub(crate) async fn complete(raft: &Raft) {
     loop {
         sleep(COMPLETION_INTERVAL).await;
-        let membership = raft.metrics().borrow().membership_config.clone();
-        if let [_, .., goal] = membership.membership().get_joint_config().as_slice()
-            && let Err(error) = raft.change_membership(goal.clone(), false).await
-        {
+        let membership = raft.metrics().borrow_watched().membership_config.clone();
+        if let Err(error) = leave_joint(raft, &membership).await {
             tracing::debug!("raft: the change of the members is not complete yet: {error}");
         }
     }

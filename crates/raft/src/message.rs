@@ -7,7 +7,7 @@ use crate::disk::PersistentState;
 use crate::machine::{Event, Item, State};
 use crate::members::MemberChange;
 use crate::types::{
-    AppendRequest, AppendResponse, SnapshotMeta, SnapshotResponse, Vote, VoteRequest, VoteResponse,
+    AppendRequest, LogId, SnapshotMeta, SnapshotResponse, Vote, VoteRequest, VoteResponse,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -91,6 +91,17 @@ pub(crate) struct Call {
 pub(crate) enum Body {
     Read { prefix: String },
     Change { id: RequestId, op: Op },
+}
+
+/// The outcome of [`Request::Append`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// The member has stored the entries up to this one.
+    PartialSuccess(Option<LogId>),
+    /// The member is missing the entry that precedes the new ones.
+    Conflict,
+    HigherVote(Vote),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,24 +1,25 @@
 //! The network implementation for openraft.
 //!
-//! openraft abandons an append after one heartbeat interval, and repeats it. Large entries, a slow disk, or a busy host can make each
+//! An append is abandoned after one heartbeat interval, and openraft repeats it. Large entries, a slow disk, or a busy host can make each
 //! attempt take longer, although the member stores the entries. So the next attempt first asks whether the member has them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::{AnyError, BasicNode, LogId};
+use openraft::BasicNode;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
+use openraft::raft::AppendError;
 use tokio::time::Instant;
 
 use crate::elections::{Elections, VOTE_TIMEOUT};
-use crate::message::{Reply, Request};
+use crate::machine::State;
+use crate::message::{AppendResponse, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
 use crate::replica::Replica;
 use crate::types::{
-    AppendRequest, AppendResponse, Group, Snapshot, SnapshotResponse, Vote, VoteRequest,
+    AppendRequest, AppendResult, Group, LogId, Snapshot, SnapshotResponse, Vote, VoteRequest,
     VoteResponse,
 };
 
@@ -39,14 +40,12 @@ pub(crate) struct PeerClient {
     replica: Replica,
     elections: Arc<Elections>,
     /// The last entry of an append whose response has not arrived.
-    unconfirmed: Option<LogId<u64>>,
+    unconfirmed: Option<LogId>,
 }
 
-type AppendResult = Result<AppendResponse, RPCError<u64, BasicNode, RaftError<u64>>>;
-
 enum PeerError {
-    Unreachable(Unreachable),
-    Network(NetworkError),
+    Unreachable(Unreachable<Group>),
+    Network(NetworkError<Group>),
 }
 
 impl RaftNetworkFactory<Group> for Network {
@@ -64,15 +63,28 @@ impl RaftNetworkFactory<Group> for Network {
 }
 
 impl PeerClient {
-    async fn append(&self, rpc: AppendRequest, option: &RPCOption) -> AppendResult {
+    async fn append(
+        &self,
+        rpc: AppendRequest,
+        option: &RPCOption,
+    ) -> Result<AppendResult, PeerError> {
+        let (previous, last) = (rpc.prev_log_id, rpc.last_log_id());
         let request = Request::Append {
             group: self.replica.group(),
             rpc,
         };
-        match self.ask(Lane::Raft, &request, option).await? {
-            Reply::Appended(response) => Ok(response),
-            _ => Err(unexpected().into()),
-        }
+        let Reply::Appended(response) = self.ask(Lane::Raft, &request, option).await? else {
+            return Err(unexpected());
+        };
+        Ok(match response {
+            AppendResponse::Success => Ok(last),
+            AppendResponse::PartialSuccess(stored) => Ok(stored),
+            AppendResponse::Conflict => Err(AppendError::Conflict {
+                log_id: previous.ok_or_else(unexpected)?,
+                hint: None,
+            }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 
     async fn ask(
@@ -82,26 +94,25 @@ impl PeerClient {
         option: &RPCOption,
     ) -> Result<Reply, PeerError> {
         let deadline = Instant::now() + option.hard_ttl();
-        let far =
-            |reason: String| PeerError::Unreachable(Unreachable::new(&AnyError::error(reason)));
+        let far = |reason: String| PeerError::Unreachable(Unreachable::from_string(reason));
         match self.peers.ask(&self.addr, lane, request, deadline).await {
             Ok(Reply::Unavailable { reason }) => Err(far(reason)),
             Ok(reply) => Ok(reply),
-            Err(AskError::Lost(reason)) => Err(PeerError::Network(NetworkError::new(
-                &AnyError::error(reason),
-            ))),
+            Err(AskError::Lost(reason)) => {
+                Err(PeerError::Network(NetworkError::from_string(reason)))
+            }
             Err(error) => Err(far(error.to_string())),
         }
     }
 }
 
 fn unexpected() -> PeerError {
-    PeerError::Unreachable(Unreachable::new(&AnyError::error(
+    PeerError::Unreachable(Unreachable::from_string(
         "the reply does not fit the request",
-    )))
+    ))
 }
 
-impl<E: std::error::Error> From<PeerError> for RPCError<u64, BasicNode, RaftError<u64, E>> {
+impl From<PeerError> for RPCError<Group> {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Unreachable(error) => RPCError::Unreachable(error),
@@ -110,7 +121,7 @@ impl<E: std::error::Error> From<PeerError> for RPCError<u64, BasicNode, RaftErro
     }
 }
 
-impl From<PeerError> for StreamingError<Group, Fatal<u64>> {
+impl From<PeerError> for StreamingError<Group> {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Unreachable(error) => StreamingError::Unreachable(error),
@@ -119,10 +130,16 @@ impl From<PeerError> for StreamingError<Group, Fatal<u64>> {
     }
 }
 
-impl RaftNetwork<Group> for PeerClient {
-    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> AppendResult {
+impl RaftNetworkV2<Group> for PeerClient {
+    type SnapshotData = State;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResult, RPCError<Group>> {
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return self.append(rpc, &option).await;
+            return Ok(self.append(rpc, &option).await?);
         };
         if let Some(sent) = self.unconfirmed
             && rpc.entries.iter().any(|entry| entry.log_id == sent)
@@ -135,9 +152,8 @@ impl RaftNetwork<Group> for PeerClient {
                 leader_commit: rpc.leader_commit,
             };
             match self.append(question, &option).await? {
-                AppendResponse::Success => return Ok(AppendResponse::PartialSuccess(Some(sent))),
-                higher @ AppendResponse::HigherVote(_) => return Ok(higher),
-                AppendResponse::Conflict | AppendResponse::PartialSuccess(_) => {}
+                Err(AppendError::Conflict { .. }) => {}
+                result => return Ok(result),
             }
         }
         self.unconfirmed = Some(last);
@@ -150,7 +166,7 @@ impl RaftNetwork<Group> for PeerClient {
         &mut self,
         rpc: VoteRequest,
         _option: RPCOption,
-    ) -> Result<VoteResponse, RPCError<u64, BasicNode, RaftError<u64>>> {
+    ) -> Result<VoteResponse, RPCError<Group>> {
         let (own_log, began) = (rpc.last_log_id, Instant::now());
         let option = RPCOption::new(VOTE_TIMEOUT);
         let request = Request::Vote {
@@ -172,12 +188,12 @@ impl RaftNetwork<Group> for PeerClient {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse, StreamingError<Group, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse, StreamingError<Group>> {
         let request = Request::Snapshot {
             group: self.replica.group(),
             vote,
             meta: snapshot.meta,
-            state: snapshot.snapshot,
+            state: Box::new(snapshot.snapshot),
         };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -188,7 +204,7 @@ impl RaftNetwork<Group> for PeerClient {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY_DELAY))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY_DELAY)))
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::{BasicNode, Config, ServerState, SnapshotPolicy};
+use openraft::rt::WatchReceiver;
+use openraft::{Config, ServerState, SnapshotPolicy, StepDownPolicy};
 use parking_lot::{Mutex, RwLock};
 use primacy_config::local::RaftTimings;
 use primacy_dcs::Store;
@@ -303,7 +304,7 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     let old_file = join::wait_until_file_is_old(core);
     let mut metrics = raft.metrics();
     let stopped = async {
-        let last = metrics.wait_for(|metrics| metrics.running_state.is_err());
+        let last = metrics.wait_until(|metrics| metrics.running_state.is_err());
         match last.await.as_ref().map(|metrics| &metrics.running_state) {
             Ok(Err(fatal)) => fatal.to_string(),
             _ => "it ended".into(),
@@ -322,7 +323,7 @@ async fn confirm_disk(core: &Core, raft: &Raft) {
     let stored = core.incarnation().disk.last_log().ok().flatten();
     let mut metrics = raft.data_metrics();
     if metrics
-        .wait_for(|it| it.last_applied > stored)
+        .wait_until(|it| it.last_applied > stored)
         .await
         .is_ok()
     {
@@ -414,6 +415,17 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
         reason: error.to_string(),
     };
     let config = library_config(timings)?;
+    let disk = &incarnation.disk;
+    let is_founder = may_create
+        && !core.recovering.load(Ordering::Relaxed)
+        && disk
+            .standing()
+            .map_err(|error| unreadable(disk, &error))?
+            .is_fresh();
+    if is_founder {
+        disk.write_first_entry(&core.configured)
+            .map_err(|error| unreadable(disk, &error))?;
+    }
     let network = Network {
         peers: core.peers.clone(),
         replica: incarnation.replica.clone(),
@@ -434,21 +446,11 @@ async fn join(core: Arc<Core>, timings: RaftTimings) -> Result<Raft, RaftError> 
     if !core.recovering.load(Ordering::Relaxed) {
         incarnation.elections.allow();
     }
-    if may_create
-        && !core.recovering.load(Ordering::Relaxed)
-        && !raft.is_initialized().await.map_err(|error| fatal(&error))?
-    {
-        let members = core
-            .configured
-            .iter()
-            .map(|addr| (node_id(addr), BasicNode::new(addr)));
-        // This fails harmlessly if a faster member has already made this one a follower.
-        if let Err(error) = raft
-            .initialize(members.collect::<std::collections::BTreeMap<_, _>>())
+    if is_founder {
+        raft.trigger()
+            .elect(false)
             .await
-        {
-            tracing::debug!("raft: {}: {error}", core.addr);
-        }
+            .map_err(|error| fatal(&error))?;
     }
     Ok(raft)
 }
@@ -467,6 +469,12 @@ pub(crate) fn library_config(timings: RaftTimings) -> Result<Config, RaftError> 
         max_in_snapshot_log_to_keep: KEEP_ENTRIES,
         replication_lag_threshold: SNAPSHOT_AFTER,
         install_snapshot_timeout: 10_000,
+        // A member may return with a lost or old file; see `crate::join`.
+        allow_log_reversion: Some(true),
+        // Members of earlier releases know no transfer of the leadership, so a delay would only postpone the election.
+        removed_leader_step_down: StepDownPolicy::After(0),
+        // Otherwise, a member with a slow disk sends no response as long as further requests are waiting.
+        broadcast_submitted_on_append: Some(true),
         // See `Elections`.
         enable_elect: false,
         ..Config::default()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
+use openraft::rt::WatchReceiver;
 use primacy_dcs::boottime;
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +27,7 @@ pub(crate) async fn lead(core: Arc<Core>, raft: Raft) {
     let mut metrics = raft.server_metrics();
     loop {
         let leading = metrics
-            .wait_for(|metrics| metrics.state == ServerState::Leader)
+            .wait_until(|metrics| metrics.state == ServerState::Leader)
             .await;
         let Ok(vote) = leading.map(|metrics| metrics.vote) else {
             return;
@@ -57,11 +58,19 @@ async fn take_over(raft: &Raft, vote: Vote) -> Option<LeaderEpoch> {
         level: 0,
     };
     let mut metrics = raft.server_metrics();
-    let written = tokio::select! {
-        written = raft.client_write(command) => written,
-        _ = metrics.wait_for(|it| it.state != ServerState::Leader || it.vote != vote) => return None,
+    let write = async {
+        // openraft refuses writes until a majority has responded to the new leader.
+        let mut data = raft.data_metrics();
+        data.wait_until(|it| it.last_quorum_acked.is_some())
+            .await
+            .ok()?;
+        raft.client_write(command).await.ok()
     };
-    match written.ok()?.data {
+    let written = tokio::select! {
+        written = write => written,
+        _ = metrics.wait_until(|it| it.state != ServerState::Leader || it.vote != vote) => return None,
+    };
+    match written?.data {
         // Start the clock after the entry was applied, so that it never overestimates elapsed time.
         Answer::Led { reign: epoch, now } => Some(LeaderEpoch {
             index: epoch,

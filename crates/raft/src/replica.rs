@@ -2,10 +2,12 @@
 //!
 //! At startup it is rebuilt from the last snapshot and the later log entries. The log is purged only up to a durable snapshot.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
 
-use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{BasicNode, Entry, EntryPayload, StorageIOError, StoredMembership};
+use futures_util::{Stream, TryStreamExt};
+use openraft::EntryPayload;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -13,7 +15,8 @@ use crate::command::Answer;
 use crate::disk::{Disk, DiskError, StoredSnapshot};
 use crate::log::blocking;
 use crate::machine::{Event, State};
-use crate::types::{Group, LogId, Snapshot, SnapshotMeta, StorageError};
+use crate::members::Membership;
+use crate::types::{Group, LogId, Snapshot, SnapshotMeta};
 
 /// Maximum changes by which a watcher may lag before it must read the store again. This covers several passes of a large cluster.
 const WATCH_BACKLOG: usize = 1024;
@@ -39,7 +42,7 @@ pub(crate) struct Replica {
 struct Copy {
     state: State,
     applied: Option<LogId>,
-    membership: StoredMembership<u64, BasicNode>,
+    membership: Membership,
 }
 
 impl Replica {
@@ -99,7 +102,7 @@ impl Replica {
         self.group.get().cloned()
     }
 
-    async fn learn_group(&self) -> Result<(), StorageError> {
+    async fn learn_group(&self) -> io::Result<()> {
         match self.read(|state| state.group.clone()) {
             Some(group) => self.name_group(group).await,
             None => Ok(()),
@@ -107,14 +110,12 @@ impl Replica {
     }
 
     /// Saves the group's name, unless one is known.
-    pub(crate) async fn name_group(&self, group: String) -> Result<(), StorageError> {
+    pub(crate) async fn name_group(&self, group: String) -> io::Result<()> {
         if self.group.get().is_some() {
             return Ok(());
         }
         let name = group.clone();
-        blocking(&self.disk, move |disk| disk.save_group(&name))
-            .await
-            .map_err(StorageIOError::write_state_machine)?;
+        blocking(&self.disk, move |disk| disk.save_group(&name)).await?;
         self.group.get_or_init(|| group);
         Ok(())
     }
@@ -127,41 +128,44 @@ impl Replica {
 }
 
 impl RaftStateMachine<Group> for Replica {
+    type SnapshotData = State;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId>, StoredMembership<u64, BasicNode>), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         let copy = self.copy.lock();
         Ok((copy.applied, copy.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Answer>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<Group>> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<Group>>> + Unpin + Send,
     {
+        let entries: Vec<_> = entries.try_collect().await?;
         let mut events = Vec::new();
         let mut answers = Vec::new();
         {
             let mut copy = self.copy.lock();
-            for entry in entries {
+            for (entry, responder) in entries {
                 copy.applied = Some(entry.log_id);
-                answers.push(match entry.payload {
+                let answer = match entry.payload {
                     EntryPayload::Blank => Answer::Noted,
                     EntryPayload::Normal(command) => {
                         copy.state.apply(entry.log_id.index, command, &mut events)
                     }
                     EntryPayload::Membership(membership) => {
-                        copy.membership = StoredMembership::new(Some(entry.log_id), membership);
+                        copy.membership = Membership::new(Some(entry.log_id), membership);
                         Answer::Noted
                     }
-                });
+                };
+                answers.extend(responder.map(|responder| (responder, answer)));
             }
         }
         self.learn_group().await?;
         self.notify(events);
-        Ok(answers)
+        for (responder, answer) in answers {
+            responder.send(answer);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -171,20 +175,12 @@ impl RaftStateMachine<Group> for Replica {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<State>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        state: Box<State>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: State) -> io::Result<()> {
         let stored = save(
             &self.disk,
             StoredSnapshot {
                 meta: meta.clone(),
-                state: *state,
+                state,
             },
         )
         .await?;
@@ -198,13 +194,11 @@ impl RaftStateMachine<Group> for Replica {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let stored = blocking(&self.disk, Disk::snapshot)
-            .await
-            .map_err(|error| StorageIOError::read_snapshot(None, error))?;
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let stored = blocking(&self.disk, Disk::snapshot).await?;
         Ok(stored.map(|stored| Snapshot {
             meta: stored.meta,
-            snapshot: Box::new(stored.state),
+            snapshot: stored.state,
         }))
     }
 }
@@ -216,32 +210,30 @@ pub(crate) struct Builder {
 }
 
 impl RaftSnapshotBuilder<Group> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = State;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let Copy {
             state,
             applied,
             membership,
         } = self.copy.clone();
-        let snapshot_id = applied.map_or_else(|| "empty".to_owned(), |log| log.to_string());
         let meta = SnapshotMeta {
             last_log_id: applied,
             last_membership: membership,
-            snapshot_id,
         };
         let stored = save(&self.disk, StoredSnapshot { meta, state }).await?;
         Ok(Snapshot {
             meta: stored.meta,
-            snapshot: Box::new(stored.state),
+            snapshot: stored.state,
         })
     }
 }
 
 /// Returns the snapshot once it is on the disk.
-async fn save(disk: &Arc<Disk>, stored: StoredSnapshot) -> Result<StoredSnapshot, StorageError> {
-    let signature = stored.meta.signature();
-    let saved = blocking(disk, move |disk| {
+async fn save(disk: &Arc<Disk>, stored: StoredSnapshot) -> io::Result<StoredSnapshot> {
+    blocking(disk, move |disk| {
         disk.save_snapshot(&stored).map(|()| stored)
     })
-    .await;
-    saved.map_err(|error| StorageIOError::write_snapshot(Some(signature), error).into())
+    .await
 }

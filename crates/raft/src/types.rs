@@ -1,10 +1,13 @@
 //! Type definitions for openraft.
 
-use openraft::{BasicNode, Entry};
+use openraft::BasicNode;
+use openraft::alias::{
+    CommittedLeaderIdOf, DefaultEntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, VoteOf,
+};
 
 use crate::command::{Answer, Command};
 use crate::machine::State;
-use crate::runtime::Runtime;
+use crate::replica::Replica;
 
 openraft::declare_raft_types!(
     pub(crate) Group:
@@ -12,20 +15,18 @@ openraft::declare_raft_types!(
         R = Answer,
         NodeId = u64,
         Node = BasicNode,
-        Entry = Entry<Group>,
-        SnapshotData = State,
-        AsyncRuntime = Runtime,
 );
 
-pub(crate) type Raft = openraft::Raft<Group>;
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, BasicNode>;
-pub(crate) type Snapshot = openraft::Snapshot<Group>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
+pub(crate) type Raft = openraft::Raft<Group, Replica>;
+pub(crate) type Entry = DefaultEntryOf<Group>;
+pub(crate) type LeaderId = CommittedLeaderIdOf<Group>;
+pub(crate) type LogId = LogIdOf<Group>;
+pub(crate) type Vote = VoteOf<Group>;
+pub(crate) type SnapshotMeta = SnapshotMetaOf<Group>;
+pub(crate) type Snapshot = SnapshotOf<Group, State>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<Group>;
-pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<u64>;
-pub(crate) type VoteRequest = openraft::raft::VoteRequest<u64>;
-pub(crate) type VoteResponse = openraft::raft::VoteResponse<u64>;
-pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<u64>;
-pub(crate) type Metrics = openraft::RaftMetrics<u64, BasicNode>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<Group>;
+pub(crate) type VoteRequest = openraft::raft::VoteRequest<Group>;
+pub(crate) type VoteResponse = openraft::raft::VoteResponse<Group>;
+pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<Group>;
+pub(crate) type Metrics = openraft::RaftMetrics<Group>;

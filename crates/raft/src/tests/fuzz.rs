@@ -1,6 +1,5 @@
 //! Fuzzes messages and stored data; run with `make fuzz`.
 
-use openraft::Entry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -12,7 +11,7 @@ use crate::disk::{PersistentState, StoredSnapshot};
 use crate::frame::{Key, Receiver};
 use crate::machine::State;
 use crate::message::{Question, Request, Response};
-use crate::types::Group;
+use crate::types::Entry;
 
 /// Returns whether the input parses as `T`. If so, checks that it survives a round trip.
 fn reads<T: DeserializeOwned + Serialize>(input: &[u8]) -> bool {
@@ -64,7 +63,7 @@ fn messages_and_records() {
             reads::<PersistentState>(input),
             reads::<StoredSnapshot>(input),
             reads::<State>(input),
-            reads::<Entry<Group>>(input),
+            reads::<Entry>(input),
         ];
         read.contains(&true)
     });

@@ -1,5 +1,6 @@
 //! Members that stop, come back, lose their files and lose each other.
 
+use openraft::rt::WatchReceiver;
 use std::fs;
 use std::time::Duration;
 
@@ -134,10 +135,10 @@ async fn purge(group: &TestGroup, number: usize) {
     let incarnation = group.node(number).core().incarnation();
     let raft = incarnation.raft.get().unwrap();
     raft.trigger().snapshot().await.unwrap();
-    let taken = eventually("a snapshot", || raft.metrics().borrow().snapshot).await;
+    let taken = eventually("a snapshot", || raft.metrics().borrow_watched().snapshot).await;
     raft.trigger().purge_log(taken.index).await.unwrap();
     eventually("a purge", || {
-        (raft.metrics().borrow().purged >= Some(taken)).then_some(())
+        (raft.metrics().borrow_watched().purged >= Some(taken)).then_some(())
     })
     .await;
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::{BasicNode, Entry, EntryPayload, Membership};
+use openraft::{BasicNode, EntryPayload, Membership};
 use primacy_dcs::{Condition, Outcome, StoreMemberState};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -19,7 +19,7 @@ use crate::config::node_id;
 use crate::disk::Disk;
 use crate::level::LEVEL;
 use crate::members::{MemberChange, voters};
-use crate::types::{Group, LogId};
+use crate::types::{Entry, LogId};
 use crate::{RaftClient, RaftConfig};
 
 impl TestGroup {
@@ -273,16 +273,16 @@ async fn a_leader_of_two_loses_power_while_it_removes_itself() {
         let open = |host: usize| {
             Disk::open(group.dirs[host].path(), &group.addrs[host], &group.addrs).unwrap()
         };
-        let mut log: Vec<Entry<Group>> = open(leaver).entries(..).unwrap();
+        let mut log: Vec<Entry> = open(leaver).entries(..).unwrap();
         let shared = log.len() + received;
         for membership in steps {
             let last = log.last().unwrap().log_id;
             log.push(Entry {
                 log_id: LogId::new(last.leader_id, last.index + 1),
-                payload: EntryPayload::Membership(membership),
+                payload: EntryPayload::Membership(membership.unwrap()),
             });
         }
-        let encode = |it: &Entry<Group>| (it.log_id.index, serde_json::to_vec(it).unwrap());
+        let encode = |it: &Entry| (it.log_id.index, serde_json::to_vec(it).unwrap());
         let log: Vec<_> = log.iter().map(encode).collect();
         open(heir).append(&log[..shared], LEVEL).unwrap();
         open(leaver).append(&log[..=shared], LEVEL).unwrap();

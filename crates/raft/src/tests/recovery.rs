@@ -1,5 +1,6 @@
 //! Recovery from the permanent loss of a majority.
 
+use openraft::rt::WatchReceiver;
 use tokio::time::Instant;
 
 use super::group::{restore, save, wait_until_applied, wait_until_remembered, wipe};
@@ -258,9 +259,9 @@ async fn new_hosts_get_a_vote_after_a_recovery() {
                 .unwrap()
                 .clone();
             raft.trigger().snapshot().await.unwrap();
-            let last = eventually("a snapshot", || raft.metrics().borrow().snapshot).await;
+            let last = eventually("a snapshot", || raft.metrics().borrow_watched().snapshot).await;
             raft.trigger().purge_log(last.index).await.unwrap();
-            eventually("a shorter log", || raft.metrics().borrow().purged).await;
+            eventually("a shorter log", || raft.metrics().borrow_watched().purged).await;
         }
         group.stop(1).await;
         let client = group.client();

@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::StorageError;
+use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use crate::RaftError;
 use crate::disk::Disk;
 use crate::log::Log;
 use crate::replica::Replica;
-use crate::types::{Group, StorageError, Vote};
+use crate::types::{Group, Vote};
 
 struct Fresh;
 
 impl StoreBuilder<Group, Log, Replica, TempDir> for Fresh {
-    async fn build(&self) -> Result<(TempDir, Log, Replica), StorageError> {
+    async fn build(&self) -> Result<(TempDir, Log, Replica), StorageError<Group>> {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(dir.path(), "a:1", &["a:1".into()]).unwrap());
         let replica = Replica::load(disk.clone()).unwrap();
@@ -22,12 +23,9 @@ impl StoreBuilder<Group, Log, Replica, TempDir> for Fresh {
     }
 }
 
-#[test]
-fn the_librarys_suite() {
-    // `spawn_blocking` needs a runtime, so enter one for the suite.
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _inside = runtime.enter();
-    Suite::test_all(Fresh).unwrap();
+#[tokio::test]
+async fn the_librarys_suite() {
+    Suite::test_all(Fresh).await.unwrap();
 }
 
 fn open(dir: &TempDir, member: &str, members: &[&str]) -> Result<Disk, RaftError> {

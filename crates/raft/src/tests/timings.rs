@@ -82,6 +82,34 @@ mod full {
         futures_util::future::join_all(cases.map(|millis| elect(millis, true))).await;
     }
 
+    /// Writes and reads while each write of the two followers takes this long.
+    async fn serve(write_millis: [u64; 2]) {
+        let group = TestGroup::started(3).await;
+        group.wait_for_level().await;
+        let leader = group.wait_for_leader().await;
+        let followers = [(leader + 1) % 3, (leader + 2) % 3];
+        for (member, millis) in followers.into_iter().zip(write_millis) {
+            let disk = &group.node(member).core().incarnation().disk;
+            *disk.write_delay.lock() = Duration::from_millis(millis);
+        }
+        let terms = || followers.map(|it| group.node(it).status().term);
+        let before = terms();
+        for value in ["1", "2", "3", "4"] {
+            set(&*group.store(leader), "/k", value).await;
+            let read = get(&*group.store(followers[1]), "/k").await;
+            assert_eq!(read.as_deref(), Some(value));
+            let applied = group.node(leader).status().applied;
+            let has_applied = || group.node(followers[1]).status().applied >= applied;
+            eventually("a slow copy", || has_applied().then_some(())).await;
+        }
+        assert_eq!(terms(), before, "with writes of {write_millis:?} ms");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_follower_with_a_slow_disk_begins_no_election() {
+        futures_util::future::join_all([[0, 1200], [1200, 1200]].map(serve)).await;
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn an_append_may_take_longer_than_a_heartbeat() {
         let group = TestGroup::started(3).await;
