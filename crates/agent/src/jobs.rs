@@ -635,6 +635,8 @@ impl JobContext {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use primacy_ha::Remote;
 
     use primacy_ha::Address;
@@ -698,7 +700,7 @@ mod tests {
             assert_eq!(promotion(ended).await, JobReport::Cancelled);
         }
         let tried = promotion(until(clock::now() + FILE_TIMEOUT)).await;
-        assert!(matches!(tried, JobReport::Failed(_)), "{tried:?}");
+        assert_matches!(tried, JobReport::Failed(_));
     }
 
     /// Of several hosts, only the primary has the slot.

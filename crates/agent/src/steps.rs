@@ -227,6 +227,8 @@ fn from_server<T>(result: Result<T, primacy_postgres::Error>) -> StepOutcome {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use primacy_dcs::MemoryStore;
     use primacy_model::History;
@@ -275,7 +277,7 @@ mod tests {
         };
 
         let outcome = perform(LocalStep::WriteHistory(Timeline(5)), &context, soon()).await;
-        assert!(matches!(outcome, StepOutcome::Failed(_)), "{outcome:?}");
+        assert_matches!(outcome, StepOutcome::Failed(_));
         assert_eq!(stored().await, stale);
         let outcome = perform(LocalStep::WriteHistory(Timeline(1)), &context, soon()).await;
         assert_eq!(outcome, StepOutcome::Done);

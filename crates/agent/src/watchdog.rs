@@ -213,6 +213,8 @@ impl Owner {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -229,7 +231,7 @@ mod tests {
         let timeout = Duration::from_secs(300);
         let mut owner = Owner::default();
         let activated = owner.activate(&config, timeout, Duration::from_secs(10));
-        assert!(matches!(activated, StepOutcome::Done), "{activated:?}");
+        assert_matches!(activated, StepOutcome::Done);
         // Returns what a ping writes to the device when `left` remains.
         let mut ping = |left: Duration| {
             let before = std::fs::read_to_string(&path).unwrap();

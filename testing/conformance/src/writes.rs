@@ -1,5 +1,7 @@
 //! Conditional writes and consistent reads, without faults.
 
+use std::assert_matches;
+
 use primacy_dcs::{Change, Condition, Outcome, Unchanged};
 use primacy_model::Session;
 
@@ -101,7 +103,7 @@ pub async fn transactions(fixture: &dyn Fixture) {
     assert_eq!(again.unwrap(), Outcome::ConditionFailed);
     let deletion = [(sync.clone(), Change::Delete)];
     let outcome = store.write_all(&[], &deletion, soon()).await;
-    assert!(matches!(outcome, Ok(Outcome::Done(_))), "{outcome:?}");
+    assert_matches!(outcome, Ok(Outcome::Done(_)));
     assert_eq!(value(&*store, &sync).await, None);
 }
 

@@ -1,5 +1,6 @@
 //! The store in version 2 of etcd's API keeps the contract on a real cluster of three, whatever happens to it.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -122,7 +123,7 @@ async fn a_renewal_without_a_response(etcd: &Etcd) {
         ..write(Condition::Version(version))
     };
     let deleted = store.write(deletion, soon()).await;
-    assert!(matches!(deleted, Ok(Outcome::Done(_))), "{deleted:?}");
+    assert_matches!(deleted, Ok(Outcome::Done(_)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +148,7 @@ async fn a_slow_store_is_waited_for() {
     let lease = store.grant_lease(TEST_TIMEOUT, soon()).await.unwrap();
     let name = "pg1".into();
     let acquired = store.acquire_leader(&name, &lease, soon()).await;
-    assert!(matches!(acquired, Ok(Outcome::Done(_))), "{acquired:?}");
+    assert_matches!(acquired, Ok(Outcome::Done(_)));
     for _ in 0..5 {
         let renewal = store.renew_lease(&lease, budget()).await;
         assert_eq!(renewal.unwrap(), Renewal::Renewed { revision: None });
@@ -231,10 +232,7 @@ async fn a_watch_that_was_cut_off() {
         for number in 0..changes {
             let event = next().await;
             let key = format!("/w/{number}");
-            assert!(
-                matches!(&event, WatchEvent::Put(entry) if entry.key == key),
-                "{event:?}"
-            );
+            assert_matches!(&event, WatchEvent::Put(entry) if entry.key == key);
         }
     }
 }
@@ -277,7 +275,7 @@ async fn users() {
     for wrong in [None, user("wrong")] {
         store.authenticate_as(wrong);
         let read = store.read("/service/demo/", soon()).await;
-        assert!(matches!(read, Err(StoreError::Refused { .. })), "{read:?}");
+        assert_matches!(read, Err(StoreError::Refused { .. }));
         let text = read.unwrap_err().to_string();
         assert!(text.contains("password in the section etcd"), "{text}");
     }
@@ -289,7 +287,7 @@ async fn users() {
         lease: Some(lease.clone()),
     };
     let written = store.write(write, soon()).await;
-    assert!(matches!(written, Ok(Outcome::Done(_))), "{written:?}");
+    assert_matches!(written, Ok(Outcome::Done(_)));
     let read = store.read("/service/demo/leader", soon()).await.unwrap();
     assert_eq!(read.entries.len(), 1);
     store.renew_lease(&lease, soon()).await.unwrap();

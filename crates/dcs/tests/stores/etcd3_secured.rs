@@ -1,5 +1,6 @@
 //! An etcd that wants certificates, a user and a password.
 
+use std::assert_matches;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -355,10 +356,7 @@ async fn other_users_change() {
     change_users().await;
     agent.delete_prefix("/service/", soon()).await.unwrap();
     let event = timeout(TEST_TIMEOUT, watch.recv()).await.unwrap();
-    assert!(
-        matches!(event, Some(WatchEvent::Delete { .. })),
-        "{event:?}"
-    );
+    assert_matches!(event, Some(WatchEvent::Delete { .. }));
 
     // Automation changes many users in a row: a token may end between the login and the request.
     let changes = async {

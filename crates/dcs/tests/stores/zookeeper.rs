@@ -1,5 +1,6 @@
 //! The ZooKeeper store keeps the contract on a real ensemble of three servers, whatever happens to it.
 
+use std::assert_matches;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -439,7 +440,7 @@ async fn servers_are_found_through_exhibitor() {
     .unwrap();
     *answer.lock().unwrap() = String::new();
     let known = store.write(put("/x"), soon()).await;
-    assert!(matches!(known, Ok(Outcome::Done(_))), "{known:?}");
+    assert_matches!(known, Ok(Outcome::Done(_)));
 }
 
 /// `primacy store status` shows the leader and the unreachable members.

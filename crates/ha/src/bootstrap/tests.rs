@@ -1,5 +1,7 @@
 //! A new cluster, a new member.
 
+use std::assert_matches;
+
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, SystemIdentifier, Tags,
 };
@@ -136,12 +138,9 @@ fn bootstrap_without_source_uses_methods_with_no_leader() {
         w.local.methods_without_source = ["archive".to_owned()].into();
     });
     let step = world.because(Rule::BootstrapWithoutSource);
-    assert!(
-        matches!(
-            step,
-            Step::StartJob(Job::CreateReplica { source: None, .. })
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::StartJob(Job::CreateReplica { source: None, .. })
     );
 }
 
@@ -159,15 +158,12 @@ fn bootstrap_publish_writes_the_leader_key_last() {
         })
     };
     let step = done(Initialize::Running, false, false).step();
-    assert!(
-        matches!(
-            step,
-            Step::Store(StoreStep::WriteInitialize {
-                over: InitializePrecondition::OwnClaim,
-                ..
-            })
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::Store(StoreStep::WriteInitialize {
+            over: InitializePrecondition::OwnClaim,
+            ..
+        })
     );
     assert_eq!(
         done(Initialize::Done(system()), false, false).step(),
@@ -206,15 +202,12 @@ fn bootstrap_existing_data_becomes_the_cluster() {
         w.memory.joined = false;
     });
     let step = adopted.because(Rule::BootstrapExistingData);
-    assert!(
-        matches!(
-            step,
-            Step::Store(StoreStep::WriteInitialize {
-                over: InitializePrecondition::Absent,
-                ..
-            })
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::Store(StoreStep::WriteInitialize {
+            over: InitializePrecondition::Absent,
+            ..
+        })
     );
 }
 

@@ -1,5 +1,6 @@
 //! Another member holds the lock.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use primacy_model::{
@@ -360,15 +361,12 @@ fn divergence_rewind_or_reinitialize_by_the_configuration() {
         w.local.remove_on_divergence = true;
     });
     let step = copied.because(Rule::DivergenceReinitialize);
-    assert!(
-        matches!(
-            step,
-            Step::StartJob(Job::CreateReplica {
-                reinitialize: true,
-                ..
-            })
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::StartJob(Job::CreateReplica {
+            reinitialize: true,
+            ..
+        })
     );
     let neither = diverged(|w| w.local.use_pg_rewind = false);
     assert_eq!(

@@ -1,5 +1,6 @@
 //! A silent leader: when its synchronous standbys refuse its WAL, and which of them takes over.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -287,10 +288,7 @@ fn seal_copy_of_the_wal_that_another_member_has() {
             .with(answered("pg3", Ok(report)))
     };
     let step = candidate(report(ahead)).because(Rule::SealCopy);
-    assert!(
-        matches!(&step, Step::Local(LocalStep::CopyWal { source: Upstream::Member { name, .. }, end }) if *name == *"pg3" && *end == ahead),
-        "{step:?}"
-    );
+    assert_matches!(&step, Step::Local(LocalStep::CopyWal { source: Upstream::Member { name, .. }, end }) if *name == *"pg3" && *end == ahead);
     let stranger = SealReport {
         followed: None,
         ..report(ahead)
@@ -527,7 +525,7 @@ fn seal_ineligible_member_does_not_take_over() {
         .tags(json!({"nofailover": true}))
         .with(answered("pg3", Ok(report(POSITION))));
     let step = tagged.because(Rule::SealIneligible);
-    assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
+    assert_matches!(step, Step::WaitUntil(_));
 }
 
 /// pg2 has replaced `/sync`, and the leader key still names pg1.
@@ -540,7 +538,7 @@ fn between_two_writes(me: &str) -> World {
 #[test]
 fn seal_deposed_leader_leaves_sync_alone() {
     let step = between_two_writes("pg1").because(Rule::SealDeposed);
-    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    assert_matches!(step, Step::StartJob(Job::Stop { .. }));
     let paused = between_two_writes("pg1").with(|w| w.global.pause = true);
     assert_eq!(
         paused.because(Rule::SealDeposed),

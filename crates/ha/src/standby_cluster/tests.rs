@@ -1,5 +1,7 @@
 //! Standby clusters.
 
+use std::assert_matches;
+
 use primacy_config::StandbyCluster;
 use primacy_model::{ConnUrl, ControlState, Initialize, Role};
 use serde_json::json;
@@ -218,15 +220,12 @@ fn follow_demote_a_primary_in_a_standby_cluster() {
         w.memory.role = Role::Primary;
     });
     let step = world.step();
-    assert!(
-        matches!(
-            step,
-            Step::StartJob(Job::Stop {
-                mode: StopMode::Immediate,
-                ..
-            })
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::StartJob(Job::Stop {
+            mode: StopMode::Immediate,
+            ..
+        })
     );
 }
 

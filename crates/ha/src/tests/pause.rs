@@ -1,5 +1,7 @@
 //! Maintenance.
 
+use std::assert_matches;
+
 use primacy_model::{
     ControlState, DataDirectory, History, Initialize, Lsn, Readiness, ReplicationSlot, Role,
     ScheduledAt, SlotKind, State, SystemIdentifier, Timeline, Version,
@@ -61,7 +63,7 @@ fn leader_paused_keeps_the_lock_during_a_promotion() {
     let asked = owner().with(|w| w.memory.role = Role::Promoted);
     for world in [silent, asked] {
         let step = world.step();
-        assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
+        assert_matches!(step, Step::WaitUntil(_));
     }
 }
 
@@ -337,7 +339,7 @@ fn switchover_no_candidate_in_a_paused_cluster() {
 fn switchover_invalid_in_a_paused_cluster() {
     let asked = || paused(World::of("pg1").failover(Some("pg1"), Some("pg2")));
     let step = asked().peers(&[("pg2", Some(POSITION.0))]).step();
-    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    assert_matches!(step, Step::StartJob(Job::Stop { .. }));
     let scheduled = asked().with(|w| {
         let request = w.cluster.failover.as_mut().expect("a request");
         request.scheduled_at = Some(ScheduledAt::parse(

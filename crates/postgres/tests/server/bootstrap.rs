@@ -1,5 +1,7 @@
 //! New clusters.
 
+use std::assert_matches;
+
 use primacy_model::{CustomBootstrap, Timeline, ToolOptions};
 use primacy_postgres::{Error, StopMode};
 
@@ -13,10 +15,7 @@ server_test!(bootstrap, options_roles_and_hook, {
     settings.initdb_options.problems = vec!["pgdata option for initdb is not allowed".into()];
     node.server.replace_settings(settings.clone());
     let refused = node.server.initdb(&[], until()).await;
-    assert!(
-        matches!(refused, Err(Error::Configuration(_))),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(Error::Configuration(_)));
     settings.initdb_options = ToolOptions {
         arguments: vec!["--data-checksums".into(), "--encoding=UTF8".into()],
         problems: Vec::new(),

@@ -1,5 +1,6 @@
 //! Promotion, divergence, rewind.
 
+use std::assert_matches;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -237,20 +238,14 @@ server_test!(
         };
         one.server.checkpoint(soon()).await.unwrap();
         let outcome = other.server.rewind(&source, until()).await.unwrap();
-        assert!(
-            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("two members created timeline")),
-            "{outcome:?}"
-        );
+        assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("two members created timeline"));
 
         // After a further promotion, the histories name a fork, but not the first one.
         other.start(Some(&absent)).await;
         other.server.promote(soon()).await.unwrap();
         other.until_primary().await;
         let outcome = other.server.rewind(&source, until()).await.unwrap();
-        assert!(
-            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2")),
-            "{outcome:?}"
-        );
+        assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2"));
 
         // The source has removed the segment of the fork, and only the archive has it.
         let segment = one.sql("SELECT pg_walfile_name(pg_switch_wal() - 1)");
@@ -263,10 +258,7 @@ server_test!(
         let command = format!("restore_command = 'cp {}/%f %p'", archive.display());
         std::fs::write(settings, format!("{text}{command}\n")).unwrap();
         let outcome = other.server.rewind(&source, until()).await.unwrap();
-        assert!(
-            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2")),
-            "{outcome:?}"
-        );
+        assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2"));
     }
 );
 
@@ -283,10 +275,7 @@ server_test!(
             checkpoint_confirmed: true,
         };
         let outcome = old.server.rewind(&source, until()).await.unwrap();
-        assert!(
-            matches!(outcome, RewindOutcome::SourceNotReady(_)),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, RewindOutcome::SourceNotReady(_));
         let source = RewindSource {
             conninfo: new.conninfo(),
             checkpoint_confirmed: true,
@@ -367,10 +356,7 @@ server_test!(rewinding, pg_rewind_knows_the_kerberos_service, {
         checkpoint_confirmed: true,
     };
     let outcome = old.server.rewind(&source, until()).await.unwrap();
-    assert!(
-        matches!(&outcome, RewindOutcome::Failed(why) if why.contains("error: no pgservice")),
-        "{outcome:?}"
-    );
+    assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("error: no pgservice"));
 });
 
 // According to PostgreSQL's documentation, a partly rewound data directory cannot be recovered.
@@ -389,7 +375,7 @@ server_test!(
             r#"[[ $1 == --help ]] && exit; echo "error: no space left on device" >&2; exit 1"#;
         stand_in(&scratch, &old, fails);
         let outcome = old.server.rewind(&source, until()).await.unwrap();
-        assert!(matches!(outcome, RewindOutcome::Failed(_)), "{outcome:?}");
+        assert_matches!(outcome, RewindOutcome::Failed(_));
         assert_eq!(old.observe().await.data_directory, DataDirectory::Valid);
 
         let killed = r#"
@@ -402,10 +388,7 @@ server_test!(
         done"#;
         stand_in(&scratch, &old, killed);
         let outcome = old.server.rewind(&source, until()).await.unwrap();
-        assert!(
-            matches!(&outcome, RewindOutcome::Failed(why) if why.contains("while it wrote")),
-            "{outcome:?}"
-        );
+        assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("while it wrote"));
         let seen = old.observe().await.data_directory;
         let text = format!("{seen:?}");
         assert!(
@@ -753,8 +736,5 @@ server_test!(rewinding, the_padding_of_a_wal_switch_is_no_divergence, {
         .server
         .check_divergence(&primary.conninfo(), soon())
         .await;
-    assert!(
-        matches!(found, Divergence::Same | Divergence::SameToEnd),
-        "{found:?}"
-    );
+    assert_matches!(found, Divergence::Same | Divergence::SameToEnd);
 });

@@ -1,5 +1,6 @@
 //! Lost commits are counted and saved before diverged data is erased.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -878,7 +879,7 @@ server_test!(salvaging, only_complete_archived_wal_is_counted, {
         checkpoint_confirmed: true,
     };
     let outcome = old.server.rewind(&source, until()).await.unwrap();
-    assert!(matches!(outcome, RewindOutcome::Failed(_)), "{outcome:?}");
+    assert_matches!(outcome, RewindOutcome::Failed(_));
     assert!(!old.data_dir.join("pg_wal").join(&name).exists());
 
     // Before a new copy, the salvage fetches the files itself.

@@ -1,5 +1,7 @@
 //! A disk is full, or a file is damaged: the error says what to do, and nothing acknowledged is lost.
 
+use std::assert_matches;
+
 use primacy_testkit::{Disk, Scratch};
 use tokio::time::Instant;
 
@@ -81,7 +83,7 @@ async fn a_truncated_file_is_replaced_by_the_data_of_the_others() {
     for length in [100, 5000, whole.len() / 2, whole.len() - 1] {
         restore(&group, damaged, &whole[..length]);
         let error = RaftNode::start(group.config(damaged)).await.err().unwrap();
-        assert!(matches!(error, RaftError::Damaged { .. }), "{error:?}");
+        assert_matches!(error, RaftError::Damaged { .. });
         let text = error.to_string();
         assert!(text.contains("move the file away"), "{text}");
         assert_eq!(save(&group, damaged), &whole[..length]);

@@ -1,5 +1,6 @@
 //! What release 0.1.0 has stored, and how its members and those of this release work together.
 
+use std::assert_matches;
 use std::net::TcpListener;
 use std::process::Command;
 
@@ -90,7 +91,7 @@ async fn files_of_release_0_1_0_are_read_completely() {
     // The group goes on with what this release adds, and an older one would refuse the files from then on.
     group.wait_for_level().await;
     let written = write_all(&group, "/new").await;
-    assert!(matches!(written, Ok(Outcome::Done(_))), "{written:?}");
+    assert_matches!(written, Ok(Outcome::Done(_)));
     for number in 0..3 {
         group.stop(number).await;
         let members = group.config(number).members();
@@ -125,7 +126,7 @@ async fn new_features_wait_for_the_last_old_member() {
     group.start(2).await;
     group.wait_for_level().await;
     let written = write_all(&group, "/new").await;
-    assert!(matches!(written, Ok(Outcome::Done(_))), "{written:?}");
+    assert_matches!(written, Ok(Outcome::Done(_)));
     assert_eq!(
         get(&*group.store(2), "/new").await.as_deref(),
         Some("together")
@@ -195,7 +196,7 @@ async fn a_host_that_was_lost_before_the_upgrade_can_be_removed() {
         .unwrap();
     group.wait_for_level().await;
     let written = write_all(&group, "/new").await;
-    assert!(matches!(written, Ok(Outcome::Done(_))), "{written:?}");
+    assert_matches!(written, Ok(Outcome::Done(_)));
 
     // It returns, still with the old release.
     let mut config = group.config(2);

@@ -1,5 +1,7 @@
 //! Members that stop, come back, lose their files and lose each other.
 
+use std::assert_matches;
+
 use openraft::rt::WatchReceiver;
 use std::fs;
 use std::time::Duration;
@@ -30,10 +32,7 @@ async fn an_oversized_value_never_enters_the_log() {
         .client()
         .attempt(Body::Change { id, op }, soon())
         .await;
-    assert!(
-        matches!(reply, Ok(Reply::Answer(Answer::Refused { .. }))),
-        "{reply:?}"
-    );
+    assert_matches!(reply, Ok(Reply::Answer(Answer::Refused { .. })));
     let file = group.node(0).core().incarnation().disk.path().to_owned();
     let encoded = "eHh4".repeat(100);
     assert!(!String::from_utf8_lossy(&fs::read(file).unwrap()).contains(&encoded));

@@ -1,5 +1,7 @@
 //! A voter drops all packets.
 
+use std::assert_matches;
+
 use primacy_dcs::{Condition, Outcome, WatchEvent};
 use tokio::time::{Instant, timeout_at};
 
@@ -19,7 +21,7 @@ async fn a_host_without_a_vote_writes_and_watches_without_any_one_voter() {
         let result = store
             .write(put(&key, "once", Condition::Absent), soon())
             .await;
-        assert!(matches!(result, Ok(Outcome::Done(_))), "{result:?}");
+        assert_matches!(result, Ok(Outcome::Done(_)));
 
         let (mut events, deadline) = (store.watch(&key), soon());
         loop {
@@ -54,10 +56,7 @@ async fn simultaneous_copies_of_a_request_take_one_entry() {
     let before = last();
     for _ in 0..3 {
         let reply = core.call(call.clone(), soon()).await;
-        assert!(
-            matches!(reply, Reply::Answer(Answer::Done { .. })),
-            "{reply:?}"
-        );
+        assert_matches!(reply, Reply::Answer(Answer::Done { .. }));
     }
     assert_eq!(last(), before + 1);
 }

@@ -3,6 +3,7 @@
 //! Kubernetes has places for the keys of clusters only. So each key of the suite is the configuration of a Citus group of its own or, if
 //! it has a lease, the leader of that group.
 
+use std::assert_matches;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -246,7 +247,7 @@ async fn conforms(cluster: &KubernetesCluster, use_endpoints: bool) {
         .store
         .write_all(&[condition], &[], soon())
         .await;
-    assert!(matches!(both, Err(StoreError::Refused { .. })), "{both:?}");
+    assert_matches!(both, Err(StoreError::Refused { .. }));
 }
 
 mod quick {

@@ -4,6 +4,7 @@ mod conformance;
 #[path = "../../memory/cluster/upgrade.rs"]
 mod upgrade;
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -306,10 +307,7 @@ async fn leases_expire() {
         let renewal = old
             .renew_leader(&pg1, &lease, None, |_| false, soon())
             .await;
-        assert!(
-            matches!(renewal, Ok(Renewal::Renewed { .. })),
-            "{renewal:?}"
-        );
+        assert_matches!(renewal, Ok(Renewal::Renewed { .. }));
     }
     let race = async |store: &ClusterStore, name: &str| {
         let lease = store.grant_lease(TTL * 20, soon()).await.unwrap();
@@ -369,10 +367,7 @@ async fn a_slow_store_is_waited_for() {
         let renewal = slow
             .renew_leader(&name, &lease, None, |_| false, budget())
             .await;
-        assert!(
-            matches!(renewal, Ok(Renewal::Renewed { .. })),
-            "{renewal:?}"
-        );
+        assert_matches!(renewal, Ok(Renewal::Renewed { .. }));
         slow.read(budget()).await.unwrap();
         let status = Status::default();
         done(slow.write_status(&name, &status, budget()).await);
@@ -415,10 +410,7 @@ async fn lost_answers() {
     cut.store(true, Ordering::SeqCst);
     let renewed = deaf.renew_leader(&pg1, &lease, None, |_| false, soon());
     let (renewal, ()) = tokio::join!(renewed, restore(Duration::from_secs(1)));
-    assert!(
-        matches!(renewal, Ok(Renewal::Renewed { .. })),
-        "{renewal:?}"
-    );
+    assert_matches!(renewal, Ok(Renewal::Renewed { .. }));
 
     // Without any response the outcome is unknown, and the next renewal continues from the stored record.
     cut.store(true, Ordering::SeqCst);
@@ -435,10 +427,7 @@ async fn lost_answers() {
     let renewal = deaf
         .renew_leader(&pg1, &lease, None, |_| false, soon())
         .await;
-    assert!(
-        matches!(renewal, Ok(Renewal::Renewed { .. })),
-        "{renewal:?}"
-    );
+    assert_matches!(renewal, Ok(Renewal::Renewed { .. }));
 }
 
 /// The API server loses etcd, hangs, and restarts. Calls end in time, no read is answered from memory, and the leader stays.
@@ -473,10 +462,7 @@ async fn api_server_fails() {
         let renewal = store
             .renew_leader(&pg1, &lease, None, |_| false, soon())
             .await;
-        assert!(
-            matches!(renewal, Ok(Renewal::Renewed { .. })),
-            "{renewal:?}"
-        );
+        assert_matches!(renewal, Ok(Renewal::Renewed { .. }));
         assert_eq!(store.read(soon()).await.unwrap().leader_name(), Some(&pg1));
     }
 }
@@ -577,10 +563,7 @@ async fn migration_there_and_back() {
         let progress = migration.advance(soon()).await.unwrap();
         assert_eq!(progress, Progress::Moved);
         let adopted = new.adopt_leader(&name, &lease, soon()).await;
-        assert!(
-            matches!(adopted, Ok(Renewal::Renewed { .. })),
-            "{adopted:?}"
-        );
+        assert_matches!(adopted, Ok(Renewal::Renewed { .. }));
         let closed = old.read(soon()).await.unwrap();
         let leader = closed.leader.as_ref().unwrap();
         assert!(leader.session.is_none() && leader.name != name);

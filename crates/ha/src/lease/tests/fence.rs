@@ -1,5 +1,7 @@
 //! `fencing.mode: required` holds for as long as a member leads.
 
+use std::assert_matches;
+
 use primacy_model::Role;
 
 use crate::tests::world::{World, held, leader};
@@ -60,15 +62,12 @@ fn leader_fence_stops_a_server_that_is_being_promoted() {
     let silent = winner(FenceState::Failed).with(|w| w.server.wal = None);
     for world in [asked, silent] {
         let step = world.because(Rule::LeaderFence);
-        assert!(
-            matches!(
-                step,
-                Step::StartJob(Job::Stop {
-                    reason: StopReason::Demotion(DemotionMode::Immediate),
-                    ..
-                })
-            ),
-            "{step:?}"
+        assert_matches!(
+            step,
+            Step::StartJob(Job::Stop {
+                reason: StopReason::Demotion(DemotionMode::Immediate),
+                ..
+            })
         );
     }
 }

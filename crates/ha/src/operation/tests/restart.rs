@@ -1,5 +1,6 @@
 //! How long a start and a stop may take, the back-off of a race, the history.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
@@ -224,10 +225,7 @@ fn operator_restart_follows_no_upstream_before_a_comparison() {
         }
     };
     let streams = upstream(World::of("pg2"));
-    assert!(
-        matches!(streams, Some(Upstream::Member { .. })),
-        "{streams:?}"
-    );
+    assert_matches!(streams, Some(Upstream::Member { .. }));
     // A stopped former primary that has not been compared with its successor.
     let stopped = || World::of("pg2").stopped(ControlState::ShutDown);
     assert_eq!(upstream(stopped()), Some(Upstream::Nobody));

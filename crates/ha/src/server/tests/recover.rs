@@ -1,5 +1,6 @@
 //! PostgreSQL does not run.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use primacy_model::{ControlState, DataDirectory, Process, Role, State};
@@ -142,7 +143,7 @@ fn data_missing_control_file_stops_the_primary_before_it_gives_way() {
         w.server.wal = None;
     };
     let step = World::of("pg1").with(foreign).because(Rule::DataMissing);
-    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    assert_matches!(step, Step::StartJob(Job::Stop { .. }));
     let stopped = || World::of("pg1").stopped(ControlState::InProduction);
     let release = Step::Store(StoreStep::ReleaseLeader { optime: None });
     assert_eq!(

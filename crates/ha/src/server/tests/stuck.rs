@@ -1,5 +1,6 @@
 //! States that PostgreSQL does not leave by itself, and data that the agent must leave as it is.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use primacy_model::{ControlState, Process, Readiness, Role, State, Status, Timeline};
@@ -31,20 +32,14 @@ fn closed() -> World {
 fn follow_opening_sets_the_upstream_only_after_the_comparison() {
     let in_state = |rewind| closed().with(|w| w.memory.divergence.set(rewind));
     let step = in_state(RewindState::AwaitingReplay).step();
-    assert!(
-        matches!(step, Step::StartJob(Job::CheckDivergence { .. })),
-        "{step:?}"
-    );
+    assert_matches!(step, Step::StartJob(Job::CheckDivergence { .. }));
     let undecided = Some((NOW, 1));
     let step = in_state(RewindState::Check { undecided }).because(Rule::FollowOpening);
     assert_eq!(step, Step::WaitUntil(NOW + Duration::from_secs(1)));
     let step = in_state(RewindState::NotNeeded).step();
-    assert!(
-        matches!(
-            step,
-            Step::Local(LocalStep::Follow(Upstream::Member { .. }))
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::Local(LocalStep::Follow(Upstream::Member { .. }))
     );
 }
 
@@ -56,12 +51,9 @@ fn follow_opening_keeps_the_upstream_of_a_rewound_standby() {
         w.memory.divergence.started(false);
     });
     let step = rewound.step();
-    assert!(
-        matches!(
-            step,
-            Step::Local(LocalStep::Follow(Upstream::Member { .. }))
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::Local(LocalStep::Follow(Upstream::Member { .. }))
     );
 }
 
@@ -93,10 +85,7 @@ fn follow_restart_leaves_a_fixed_timeline_that_has_ended() {
     };
     assert_eq!(led_on(1).step(), Step::Wait);
     let step = led_on(3).because(Rule::FollowRestart);
-    assert!(
-        matches!(step, Step::StartJob(Job::Restart { .. })),
-        "{step:?}"
-    );
+    assert_matches!(step, Step::StartJob(Job::Restart { .. }));
 }
 
 /// `pg2` holds the lock, and PostgreSQL has exited.
@@ -158,7 +147,7 @@ fn leader_promotion_failed_if_the_standby_fails_each_session() {
             })
     };
     let step = failing(Role::Replica).because(Rule::LeaderPromotionFailed);
-    assert!(matches!(step, Step::StartJob(Job::Stop { .. })), "{step:?}");
+    assert_matches!(step, Step::StartJob(Job::Stop { .. }));
     for world in [failing(Role::Replica).silence(), failing(Role::Primary)] {
         assert!(!matches!(world.step(), Step::StartJob(_)));
     }
@@ -216,10 +205,7 @@ fn restore_kept_leads_a_new_store_without_an_operator() {
         w.memory.race.unlocked_since = Some(crate::Moment::default());
     });
     let step = world.step();
-    assert!(
-        matches!(step, Step::Store(StoreStep::AcquireLeader { .. })),
-        "{step:?}"
-    );
+    assert_matches!(step, Step::Store(StoreStep::AcquireLeader { .. }));
 }
 
 #[test]
@@ -229,12 +215,9 @@ fn restore_follows_another_leader() {
         w.memory.follow.configured = None;
     });
     let step = world.because(Rule::RestoreFollows);
-    assert!(
-        matches!(
-            step,
-            Step::Local(LocalStep::Follow(Upstream::Member { .. }))
-        ),
-        "{step:?}"
+    assert_matches!(
+        step,
+        Step::Local(LocalStep::Follow(Upstream::Member { .. }))
     );
 }
 

@@ -1,5 +1,6 @@
 //! The watchdog device.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use primacy_config::WatchdogMode;
@@ -111,15 +112,12 @@ fn leader_watchdog_stops_a_server_that_is_being_promoted() {
     let silent = winner().with(|w| w.server.wal = None);
     for world in [asked, silent] {
         let step = world.because(Rule::LeaderWatchdog);
-        assert!(
-            matches!(
-                step,
-                Step::StartJob(Job::Stop {
-                    reason: StopReason::Demotion(DemotionMode::Immediate),
-                    ..
-                })
-            ),
-            "{step:?}"
+        assert_matches!(
+            step,
+            Step::StartJob(Job::Stop {
+                reason: StopReason::Demotion(DemotionMode::Immediate),
+                ..
+            })
         );
     }
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 
@@ -122,10 +123,7 @@ fn crashing(syncs: usize, work: impl FnOnce() -> Result<(), Error>) -> bool {
     SYNCS_LEFT.set(syncs);
     let result = work();
     SYNCS_LEFT.set(usize::MAX);
-    assert!(
-        matches!(result, Ok(()) | Err(Error::Deadline { .. })),
-        "{result:?}"
-    );
+    assert_matches!(result, Ok(()) | Err(Error::Deadline { .. }));
     result.is_ok()
 }
 
