@@ -21,9 +21,10 @@ case $name in
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;
     # A library from npm: the path is for NODE_PATH. npm writes the lock file last.
     node-postgres)
-        version=8.23.1
-        root=${2:-/var/tmp/primacy-test-node-postgres-$version}
-        [[ -e $root/node_modules/.package-lock.json && -d $root/node_modules/knex ]] || npm install --ignore-scripts --prefix "$root" "pg@$version" knex@3.1.0 postgres@3.4.7 >&2
+        # A test needs this postgres.js, which reports success before the commit. Its latest release waits.
+        packages=(pg@8.23.1 knex@3.3.0 postgres@3.4.7)
+        root=${2:-/var/tmp/primacy-test-node-postgres-$(cksum <<< "${packages[*]}" | cut -d ' ' -f 1)}
+        [[ -e $root/node_modules/.package-lock.json ]] || npm install --ignore-scripts --prefix "$root" "${packages[@]}" >&2
         echo "$root/node_modules"
         exit
         ;;

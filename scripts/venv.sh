@@ -7,12 +7,12 @@ set -euo pipefail
 name=${1:?which environment?}
 case $name in
     patroni) packages=('patroni[consul,etcd,etcd3,zookeeper]==4.1.6' psycopg2-binary) ;;
-    psycopg) packages=('psycopg[binary]==3.3.9') ;;
-    sqlalchemy) packages=('asyncpg==0.32.0' 'sqlalchemy==2.1.9' 'psycopg[binary]==3.3.9') ;;
+    psycopg) packages=('psycopg[binary]==3.3.11') ;;
+    sqlalchemy) packages=('asyncpg==0.32.0' 'sqlalchemy==2.1.11' 'psycopg[binary]==3.3.11') ;;
     check_patroni) packages=('check_patroni==2.2.0') ;;
-    aws) packages=('moto[ec2,server]==5.2.5' 'patroni[aws]==4.1.6') ;;
+    aws) packages=('moto[ec2,server]==5.2.7' 'patroni[aws]==4.1.6') ;;
     # Debian 12 has no ruff. Fixed versions keep new rules from failing an unchanged script.
-    linters) packages=('ruff==0.17.5' 'mypy==2.4.1') ;;
+    linters) packages=('ruff==0.17.8' 'mypy==2.5.0') ;;
     *) echo "no environment has the name $name" >&2; exit 1 ;;
 esac
 # The system's Python, because the user postgres cannot run one in another user's home directory.

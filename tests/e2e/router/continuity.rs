@@ -303,7 +303,7 @@ async fn a_cancelled_commit_succeeds_only_when_a_standby_has_it() -> Result<()> 
     Ok(())
 }
 
-/// postgres.js resolves a statement at its `CommandComplete`, which precedes the commit.
+/// postgres.js 3.4.7 resolves a statement at its `CommandComplete`, which precedes the commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_js_gets_no_success_that_no_standby_has() -> Result<()> {
     const PROGRAM: &str = r#"const sql = require("postgres")({max: 1, onnotice() {}});
