@@ -35,8 +35,8 @@ flags=()
 for flag in "--sysroot=$sysroot" "-B$sysroot/usr/lib64" "-L$sysroot/usr/lib64" "-L$sysroot/lib64" -Wl,--allow-shlib-undefined; do
     flags+=("\"-Clink-arg=$flag\"")
 done
-# With --target, the flags do not apply to build scripts.
-scripts/cargo.sh build --release --locked --bin primacy --target "$triple" --target-dir target/portable \
+# With --target, the flags do not apply to build scripts. Debian's compiler for arm64 may be older than the one that Cargo.toml names.
+scripts/cargo.sh build --release --locked --ignore-rust-version --bin primacy --target "$triple" --target-dir target/portable \
     --config "target.$triple.linker = '$cpu-linux-gnu-gcc'" \
     --config "target.$triple.rustflags = [$(IFS=,; echo "${flags[*]}")]" \
     --config "env.CFLAGS_${triple//-/_} = '--sysroot=$sysroot'" >&2
