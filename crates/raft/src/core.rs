@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::ReadPolicy;
-use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::errors::{ClientWriteError, Fatal, ForwardReason, RaftError};
 use openraft::raft::AppendError;
 use openraft::rt::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -35,7 +35,7 @@ use crate::replica::{Notice, Replica};
 use crate::reports::ProblemLog;
 use crate::routes::{RETRY_DELAY, Routes};
 use crate::sole_voter;
-use crate::types::{LogId, Metrics, Raft, Snapshot};
+use crate::types::{Group, LogId, Metrics, Raft, Snapshot};
 use crate::watch::event;
 
 /// Events that one watcher may leave unread before its backlog grows in the replica.
@@ -498,9 +498,19 @@ impl Core {
         if let Some(metrics) = self.metrics()
             && let Err(fatal) = metrics.running_state
         {
-            return Some(format!("the raft core of {} stopped: {fatal}", self.addr));
+            let cause = self.cause_of(&fatal);
+            return Some(format!("the raft core of {} stopped: {cause}", self.addr));
         }
         self.obstacle.lock().clone()
+    }
+
+    /// Returns why openraft has stopped. Its own text for a failed write contains the names of types.
+    pub(crate) fn cause_of(&self, fatal: &Fatal<Group>) -> String {
+        let of_disk = match fatal {
+            Fatal::StorageError(_) => self.incarnation().disk.failure(),
+            _ => None,
+        };
+        of_disk.unwrap_or_else(|| fatal.to_string())
     }
 
     pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {

@@ -306,7 +306,7 @@ async fn take_part(core: &Arc<Core>, timings: RaftTimings) -> RaftError {
     let stopped = async {
         let last = metrics.wait_until(|metrics| metrics.running_state.is_err());
         match last.await.as_ref().map(|metrics| &metrics.running_state) {
-            Ok(Err(fatal)) => fatal.to_string(),
+            Ok(Err(fatal)) => core.cause_of(fatal),
             _ => "it ended".into(),
         }
     };

@@ -32,14 +32,15 @@ async fn a_member_waits_for_space_and_returns_as_root() {
     let value = "x".repeat(100_000);
     let mut count = 0;
     let core = group.node(0).core();
-    while !core
-        .obstacle()
-        .is_some_and(|it| it.contains("free some space"))
-    {
+    let obstacle = loop {
+        if let Some(obstacle) = core.obstacle().filter(|it| it.contains("free some space")) {
+            break obstacle;
+        }
         set(&*group.store(1), &format!("/k/{count}"), &value).await;
         count += 1;
         assert!(count < 2000, "the disk is not full: {:?}", core.obstacle());
-    }
+    };
+    assert!(!obstacle.contains("::"), "it names a type: {obstacle}");
     // Its agent uses the store through the other members.
     set(&*group.store(0), "/meanwhile", "1").await;
     let read = get(&*group.store(0), "/meanwhile").await;
