@@ -106,7 +106,7 @@ def needs(major: int) -> list[Need]:
         Need("an LDAP server", "^manual::.*ldap", "scripts/setup.sh slapd", "full"),
         Need("vip-manager", "vip_manager", "scripts/program.sh vip-manager", "full"),
         Need("pgjdbc", "pgjdbc", "scripts/setup.sh drivers && scripts/program.sh pgjdbc", "full"),
-        Need("postgres.js", "postgres_js", "scripts/setup.sh drivers && scripts/program.sh node-postgres", "full"),
+        Need("postgres.js", "postgres_js", "scripts/program.sh node-postgres", "full"),
         Need("systemd", "systemd_units", "scripts/setup.sh systemd", "full"),
         Need("tmux", "^top::|browser", "scripts/setup.sh tmux", "full"),
         Need("Chromium", "browser", "scripts/setup.sh browser", "full"),

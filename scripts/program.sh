@@ -21,6 +21,10 @@ case $name in
     kube-apiserver | kube-controller-manager) suite='' package=kubernetes-server version=1.34.3 ;;
     # A library from npm: the path is for NODE_PATH. npm writes the lock file last.
     node-postgres)
+        if ! node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' 2> /dev/null; then
+            echo "Node.js is missing or too old: install version 26 or newer with npm (https://nodejs.org/en/download), then try again." >&2
+            exit 1
+        fi
         # A test needs this postgres.js, which reports success before the commit. Its latest release waits.
         packages=(pg@8.23.1 knex@3.3.0 postgres@3.4.7)
         root=${2:-/var/tmp/primacy-test-node-postgres-$(cksum <<< "${packages[*]}" | cut -d ' ' -f 1)}

@@ -4,7 +4,7 @@
 #     scripts/setup.sh [--only] [GROUP...]
 #
 # With --only, it omits the prerequisites of the build, and so needs no Rust.
-# Uses sudo unless it runs as root. It installs neither Rust nor Node.js, but reports a missing or outdated one.
+# Uses sudo unless it runs as root. It does not install Rust, but reports a missing or outdated toolchain.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # Other users must be able to read what this creates in /etc.
@@ -102,11 +102,6 @@ if ((${#missing[@]})); then
     if ((${#services[@]})) && command -v systemctl >/dev/null; then
         "${as_root[@]}" systemctl disable -q "${services[@]}"
     fi
-fi
-
-if [[ $groups == *" drivers "* ]] && ! node -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' 2>/dev/null; then
-    echo "Node.js is missing or too old: install version 26 or newer with npm (https://nodejs.org/en/download), then try again." >&2
-    exit 1
 fi
 
 [[ $groups != *" --only "* ]] || exit 0
