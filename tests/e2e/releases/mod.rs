@@ -65,3 +65,9 @@ release!(from_e1414b34:
     kept_member_is_upgraded = kept::finish,
     wanted_voters_as_root = installed::with_a_recorded_number_of_voters
 );
+release!(from_ccbfccff:
+    etcd3 = agents::on_etcd3,
+    embedded = agents::on_embedded,
+    routers = router::both_routers_serve_both_agents,
+    kept_member_is_upgraded = kept::finish
+);
