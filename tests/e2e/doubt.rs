@@ -1,8 +1,8 @@
-//! A leader that may have been deposed fails its health checks and releases its addresses. Other disturbances change neither.
+//! A leader that may have been deposed fails its health checks, releases its addresses, and serves nobody. Other disturbances change nothing.
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use primacy_testkit::{
     Agent, ClusterBuilder, Signal, StoreKind, TestCluster, processes, sql, wait_until,
 };
@@ -19,6 +19,11 @@ const LEADER_CHECKS: [&str; 6] = [
     "/leader",
     "/read-only",
 ];
+
+/// A session's own table, and a commit that waits for no standby.
+const LOCAL_TABLE: &str =
+    "SET synchronous_commit = local; SET statement_timeout = 0; CREATE TEMP TABLE jobs (id int)";
+const LOCAL_COMMIT: &str = "INSERT INTO jobs VALUES (1)";
 
 /// Returns a cluster whose leader may be replaced, and that leader.
 async fn start(builder: ClusterBuilder) -> Result<(TestCluster, usize)> {
@@ -69,7 +74,7 @@ async fn keeps_passing(leader: &Agent, situation: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits for these callbacks, after which the checks of a leader must give `status` while its server is still a primary.
+/// Waits for these callbacks, after which the checks of a leader must give `status` while its server has not been demoted.
 async fn wait_roles(leader: &Agent, expected: &str, status: u16) -> Result<()> {
     wait_until(expected, Duration::from_secs(30), async || {
         ensure!(roles(leader) == expected, "{}", roles(leader));
@@ -79,8 +84,8 @@ async fn wait_roles(leader: &Agent, expected: &str, status: u16) -> Result<()> {
     for path in LEADER_CHECKS {
         ensure!(leader.check(path).await? == status, "{path}");
     }
-    let recovering = sql::text(leader.postgres_port, "select pg_is_in_recovery()::text").await?;
-    ensure!(recovering == "false", "{} was demoted first", leader.name);
+    let is_standby = leader.data_dir().join("standby.signal").exists();
+    ensure!(!is_standby, "{} was demoted first", leader.name);
     Ok(())
 }
 
@@ -92,23 +97,49 @@ async fn a_leader_without_members_and_store_fails_its_checks_as_root() -> Result
     let (network, leader) = (cluster.network()?, &cluster.agents[old]);
 
     // The store needs one of the standbys. They were frozen, so they suspect no leader when they wake.
+    let session = sql::connect(leader.postgres_port, "job").await?;
+    session.batch_execute(LOCAL_TABLE).await?;
     let wake = freeze(&cluster, &cluster.others(old));
     let released = wait_roles(leader, "replica", 503).await;
     wake();
     released?;
     wait_roles(leader, "replica primary", 200).await?;
+    let kept = session.batch_execute(LOCAL_COMMIT).await;
+    kept.context("the doubt has cost a session")?;
     ensure!(cluster.wait_healthy().await? == old, "the lead moved");
 
     let writers = cluster.direct_writers();
     network.cut_off(old, None)?;
     wait_roles(leader, "replica primary replica", 503).await?;
-    let new = cluster.wait_new_leader(old).await?;
-    ensure!(cluster.leader().await? == new);
+    let late = session.batch_execute(LOCAL_COMMIT);
+    let (late, new) = tokio::join!(late, cluster.wait_new_leader(old));
+    ensure!(late.is_err(), "the deposed primary acknowledged a commit");
+    ensure!(cluster.leader().await? == new?);
     network.heal()?;
     cluster.wait_healthy().await?;
     ensure!(roles(leader).matches("primary").count() == 1);
     let ledger = TestCluster::collect(writers).await?;
     cluster.finish(ledger).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_agent_resumes_the_server_that_a_doubt_has_suspended_as_root() -> Result<()> {
+    let builder = on_network(StoreKind::Embedded).dynamic("failsafe_mode", json!(false));
+    let (mut cluster, old) = start(builder).await?;
+    let session = sql::connect(cluster.agents[old].postgres_port, "job").await?;
+    session.batch_execute(LOCAL_TABLE).await?;
+
+    let wake = freeze(&cluster, &cluster.others(old));
+    let released = wait_roles(&cluster.agents[old], "replica", 503).await;
+    let killed = cluster.agents[old].sigkill().await;
+    let started = cluster.start_agent(old);
+    let kept = session.batch_execute(LOCAL_COMMIT).await;
+    wake();
+    released.and(killed).and(started)?;
+    kept.context("the server was not resumed")?;
+    cluster.wait_healthy().await?;
+    cluster.pass();
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

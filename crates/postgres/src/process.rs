@@ -14,4 +14,5 @@ pub(crate) mod server_log;
 pub(crate) mod stale_lock;
 pub(crate) mod start;
 pub(crate) mod stop;
+pub(crate) mod suspension;
 pub(crate) mod trial_start;

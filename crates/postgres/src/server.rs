@@ -15,6 +15,7 @@ use crate::data::control::{ControlFile, ControlSource};
 use crate::health::writes::Writes;
 use crate::process::postmaster::ListenAddresses;
 use crate::process::server_log::StartLog;
+use crate::process::suspension::Suspension;
 use crate::process::{postmaster, stale_lock};
 use crate::settings::{LoginRole, Settings};
 use crate::sql::connection::Connection;
@@ -42,6 +43,7 @@ pub(crate) struct Inner {
     /// The latest probe results.
     pub(crate) probes: Mutex<Probes>,
     pub(crate) writes: Writes,
+    pub(crate) suspension: Mutex<Suspension>,
 }
 
 /// State kept between operations.
@@ -148,6 +150,7 @@ impl Server {
                 session: Session::default(),
                 probes: Mutex::default(),
                 writes: Writes::default(),
+                suspension: Mutex::default(),
             }),
         }
     }

@@ -123,6 +123,16 @@ impl Shell {
             Action::CancelJob => self.postgres.cancel_job.cancel(),
             Action::WithdrawStop => self.postgres.withdraw_stop.cancel(),
             Action::KillNow => self.kill(),
+            Action::Suspend(postmaster) => {
+                if let Err(error) = self.postgres.server.suspend(postmaster) {
+                    tracing::error!("PostgreSQL could not be suspended: {error}");
+                }
+            }
+            Action::Resume => {
+                if let Err(error) = self.postgres.server.resume() {
+                    tracing::error!("PostgreSQL could not be resumed: {error}");
+                }
+            }
             Action::SetFence(order) => self.guards.fencing.set(order, self.machine.global()),
             Action::PingWatchdog { timeout, until } => self.guards.watchdog.ping(timeout, until),
             Action::DisableWatchdog => self.guards.watchdog.disable(),

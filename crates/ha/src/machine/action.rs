@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{MemberData, MemberName, Role, Status};
+use primacy_model::{MemberData, MemberName, PostmasterIdentity, Role, Status};
 use serde_json::{Map, Value};
 
 use super::journal_entry::JournalEntry;
@@ -128,6 +128,10 @@ pub enum Action {
     WithdrawStop,
     /// SIGKILL PostgreSQL's processes at once. The lease is about to end.
     KillNow,
+    /// Suspend all processes of this server, so that it serves nobody. A stop of the server ends the suspension.
+    Suspend(PostmasterIdentity),
+    /// End the suspension, if there is one.
+    Resume,
     /// Set the time at which the fence process kills PostgreSQL.
     SetFence(FenceOrder),
     /// Restart the countdown of the active watchdog device.

@@ -5,13 +5,11 @@
 //! role as soon as the address may be needed elsewhere. Each callback kills the one before it, so an ordinary demotion has only
 //! Patroni's two: `on_stop`, and `on_role_change` after the start.
 
-use jiff::Timestamp;
-use primacy_model::{ControlState, DataDirectory, JournalKind, Process, Role, State};
+use primacy_model::{ControlState, DataDirectory, Process, Role, State};
 
 use super::observation::{determines_state, is_a_primarys};
 use super::{Action, CallbackEvent, JobReport, Machine};
-use crate::Doubt;
-use crate::decision::{Job, LogLevel};
+use crate::decision::Job;
 use crate::time::Moment;
 
 /// What the scripts last heard, and what has happened since.
@@ -32,7 +30,7 @@ pub(crate) struct Callbacks {
     /// This agent has created the cluster.
     has_bootstrapped: bool,
     /// This primary may have been deposed.
-    is_doubted: bool,
+    pub(crate) is_doubted: bool,
 }
 
 impl Callbacks {
@@ -186,7 +184,7 @@ impl Machine {
     }
 
     /// Returns whether clients may be sent to this primary. In a pause, it can run without the lock.
-    fn may_have_address(&self, now: Moment) -> bool {
+    pub(crate) fn may_have_address(&self, now: Moment) -> bool {
         (self.lease.is_held(now) || self.global.pause)
             && self.memory.demotion.is_none()
             && !self.has_rival()
@@ -195,36 +193,5 @@ impl Machine {
     fn has_rival(&self) -> bool {
         let leader = self.view.as_ref().and_then(|view| view.leader_name());
         leader.is_some_and(|it| *it != self.local.name)
-    }
-
-    /// Records that this primary may have been deposed, or that it still leads. A primary that was deposed stays in doubt until its
-    /// demotion.
-    pub(crate) fn note_doubt(
-        &mut self,
-        is_doubted: bool,
-        now: Moment,
-        wall: Timestamp,
-        actions: &mut Vec<Action>,
-    ) {
-        let has_successor = |view| Doubt::has_successor(&self.local.name, view);
-        let is_deposed = self.view.as_ref().is_some_and(has_successor);
-        if !self.memory.role.accepts_writes() || !is_doubted && is_deposed {
-            return;
-        }
-        self.callbacks.is_doubted = is_doubted;
-        let (level, text) = match is_doubted {
-            true => (
-                LogLevel::Warning,
-                "neither the standbys nor the store respond, so another member may have taken over: \
-                 the health checks of a leader fail until that is ruled out. Check the network of this host",
-            ),
-            false if self.may_have_address(now) && self.memory.shutdown.is_none() => (
-                LogLevel::Info,
-                "no member has taken over: the health checks of a leader pass again",
-            ),
-            false => return,
-        };
-        actions.push(Action::Log(level, text.into()));
-        self.record(JournalKind::Event, text.into(), now, wall, actions);
     }
 }

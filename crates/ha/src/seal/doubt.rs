@@ -1,8 +1,8 @@
 //! Decides whether a leader must doubt that it still leads.
 //!
 //! A takeover ignores the lease, so a leader that is cut off can be deposed without noticing. It acknowledges no synchronous commit then,
-//! but clients would still be sent to it. So the leader keeps a deadline before which no takeover is expected. From the deadline on, it
-//! fails the health checks of a leader, and releases its addresses. Two things move the deadline:
+//! but it would serve stale reads, and acknowledge commits that wait for no standby. So the leader keeps a deadline before which no takeover
+//! is expected. From the deadline on, it fails the health checks of a leader, releases its addresses, and suspends its server. Two things move the deadline:
 //!
 //! - Contact with the members. A takeover needs the silence of q+1 voters, and of more than half of the other members (`rules.rs`).
 //! - A read of the store that shows no successor.
@@ -245,5 +245,6 @@ impl Doubt {
     }
 }
 
+mod machine;
 #[cfg(test)]
 mod tests;

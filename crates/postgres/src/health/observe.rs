@@ -159,7 +159,8 @@ impl Server {
                     tracing::debug!("the status query got no answer: {error}");
                     self.memory(|memory| memory.unanswered_at = Some(Instant::now()));
                     // After the deadline, a connection or a program would be given up at once, and would only add to an overload.
-                    observation.readiness = match Instant::now() < deadline {
+                    observation.readiness = match Instant::now() < deadline && !self.is_suspended()
+                    {
                         true => self.readiness(deadline).await,
                         false => Readiness::NoAnswer,
                     };

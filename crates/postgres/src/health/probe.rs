@@ -168,7 +168,9 @@ impl Server {
                 tally = Tally::default();
             }
             let (before, mut signs) = (tally.probes, None);
-            if running.is_some() {
+            if self.is_suspended() {
+                tally = Tally::default();
+            } else if running.is_some() {
                 let began = Instant::now();
                 let logs_in = began >= next_login || before.login.is_some();
                 if logs_in {
@@ -176,8 +178,8 @@ impl Server {
                 }
                 let round = self.round(&mut disk, logs_in).await;
                 let now = Instant::now();
-                // A server that exited during the round is not hung.
-                if self.last_postmaster() == probed {
+                // A server that exited or was suspended during the round is not hung.
+                if self.last_postmaster() == probed && !self.was_suspended(began) {
                     tally.add(round, now - ended, now - began);
                 }
                 if let ProbeResult::Responded(progress) = round.query {

@@ -266,6 +266,12 @@ pub(crate) fn is_killed_but_blocked(identity: PostmasterIdentity) -> bool {
     status.is_ok_and(|status| (status.sigpnd | status.shdpnd) & SIGKILL != 0) && is_alive(identity)
 }
 
+/// Returns whether SIGSTOP has stopped the process.
+pub(crate) fn is_suspended(identity: PostmasterIdentity) -> bool {
+    let stat = Proc::new(identity.pid).and_then(|process| process.stat());
+    stat.is_ok_and(|stat| stat.state == 'T' && stat.starttime == identity.start_ticks)
+}
+
 fn parent(pid: i32) -> Option<i32> {
     Some(Proc::new(pid).ok()?.stat().ok()?.ppid)
 }

@@ -230,7 +230,9 @@ impl Server {
             StopMode::Fast => {
                 let keeping = self.begin_keeping_wal(Instant::now() + SENDERS_TIMEOUT);
                 let (senders, kept) = tokio::join!(self.walsenders(), keeping);
-                if let Err(error) = kept {
+                if let Err(error) = kept
+                    && !self.is_suspended()
+                {
                     tracing::warn!(
                         "the shutdown checkpoint may remove WAL that pg_rewind needs: {error}"
                     );
@@ -239,9 +241,11 @@ impl Server {
             }
             StopMode::Smart | StopMode::Immediate => Vec::new(),
         };
-        // Our own session would keep a smart shutdown waiting.
-        self.close_session(Instant::now() + STEP_TIMEOUT).await;
-        self.signal(identity, request.mode.signal())?;
+        // Our own session would keep a smart shutdown waiting. In a suspended server, a query may hold it, and it ends with all others.
+        if !self.is_suspended() {
+            self.close_session(Instant::now() + STEP_TIMEOUT).await;
+        }
+        self.signal_stop(identity, request.mode.signal())?;
         let deadline = match (request.mode, request.timeout) {
             (StopMode::Immediate, timeout) => {
                 Some(Instant::now() + timeout.unwrap_or(IMMEDIATE_TIMEOUT))
@@ -401,7 +405,7 @@ impl Server {
     }
 
     async fn checkpoint_before_signal(&self, request: &StopRequest, watch: &HangWatch<'_>) {
-        if request.checkpoint {
+        if request.checkpoint && !self.is_suspended() {
             let deadline = Instant::now() + request.timeout.unwrap_or(CHECKPOINT_TIMEOUT);
             let result = tokio::select! {
                 result = self.shorten_shutdown_checkpoint(deadline) => result,

@@ -166,6 +166,11 @@ impl Server {
         keeps_plan: bool,
         deadline: Instant,
     ) -> Result<Vec<SimpleQueryRow>, Error> {
+        if self.is_suspended() {
+            return Err(Error::NotPossible(
+                "the agent has suspended PostgreSQL".into(),
+            ));
+        }
         let late = || Error::deadline("waiting for the pooled connection");
         let mut pooled = timeout_at(deadline, self.inner.session.pooled.lock())
             .await

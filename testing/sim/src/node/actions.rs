@@ -122,6 +122,7 @@ impl World {
             }
             // The job reads this from the machine.
             Action::WithdrawStop => {}
+            Action::Suspend(_) | Action::Resume => unreachable!("the model reports no doubt"),
             Action::KillNow => {
                 let watched = self.nodes[node]
                     .agent

@@ -1,0 +1,56 @@
+//! Keeps clients away from a primary for as long as it doubts.
+
+use jiff::Timestamp;
+use primacy_model::{JournalKind, Process};
+
+use super::Doubt;
+use crate::decision::LogLevel;
+use crate::lease::state::FenceState;
+use crate::machine::{Action, Machine};
+use crate::time::Moment;
+
+impl Machine {
+    /// Records that this primary may have been deposed, or that it still leads. A primary that was deposed stays in doubt until its
+    /// demotion.
+    pub(crate) fn note_doubt(
+        &mut self,
+        is_doubted: bool,
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
+        let has_successor = |view| Doubt::has_successor(&self.local.name, view);
+        if !is_doubted && self.view.as_ref().is_some_and(has_successor) {
+            return;
+        }
+        if !is_doubted {
+            actions.push(Action::Resume);
+            // The last observation may be that of the suspended server.
+            self.passes.rerun_requested = true;
+        }
+        if !self.memory.role.accepts_writes() {
+            return;
+        }
+        self.callbacks.is_doubted = is_doubted;
+        // If this agent dies, only the fence ends the suspension.
+        if let (true, Process::Running(postmaster), FenceState::Armed) =
+            (is_doubted, self.server.process, self.memory.fence)
+        {
+            actions.push(Action::Suspend(postmaster));
+        }
+        let (level, text) = match is_doubted {
+            true => (
+                LogLevel::Warning,
+                "neither the standbys nor the store respond, so another member may have taken over: \
+                 the health checks of a leader fail until that is ruled out. Check the network of this host",
+            ),
+            false if self.may_have_address(now) && self.memory.shutdown.is_none() => (
+                LogLevel::Info,
+                "no member has taken over: the health checks of a leader pass again",
+            ),
+            false => return,
+        };
+        actions.push(Action::Log(level, text.into()));
+        self.record(JournalKind::Event, text.into(), now, wall, actions);
+    }
+}
