@@ -26,6 +26,9 @@ if [[ ! -e $root/complete ]]; then
     coverage="sys.executable, '-m', 'coverage', 'run',\s*'--source=patroni', '-p'"
     sed -z -i "s|$coverage, 'patroni.py'|'bin/patroni'|" "$root/source/features/environment.py"
     sed -i "s|\[$coverage\] + shlex.split(cmd)|['bin/patronictl'] + shlex.split(cmd)[1:]|" "$root/source/features/steps/patroni_api.py"
+    # This scenario leaves a primary without its agent, for a split brain that the next one repairs. Only a forced failover creates that.
+    force='    And I run patronictl.py failover batman --candidate postgres-2 --force'
+    sed -i "/I run patronictl.py resume batman/a\\$force" "$root/source/features/basic_replication.feature"
 
     # The system's Python, because the user postgres cannot run one in another user's home directory.
     /usr/bin/python3 -m venv "$root/venv"

@@ -50,6 +50,50 @@ async fn paused_cluster_is_left_alone() -> Result<()> {
     cluster.finish(ledger).await
 }
 
+/// Maintenance mode ends while the primary runs without its agent. No standby is promoted until that server has stopped, even if the
+/// standbys' agents have started only after the lock expired.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_standby_is_promoted_beside_a_primary_without_its_agent() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Etcd3).dynamic("synchronous_mode", false.into());
+    let mut cluster = builder.start().await?;
+    let (writer, old) = (cluster.writer().await?, cluster.leader().await?);
+    let within = cluster.timing.recovery();
+    pause(&cluster).await?;
+    cluster.agents[old].sigterm(within).await?;
+    cluster.control_ok(&["resume", SCOPE]).await?;
+
+    for restarts_agents in [false, true] {
+        for member in cluster.others(old).into_iter().filter(|_| restarts_agents) {
+            cluster.agents[member].sigkill().await?;
+            cluster.start_agent(member)?;
+        }
+        wait_until("both standbys to wait", within, async || {
+            for member in cluster.others(old) {
+                let status = cluster.agents[member].get("/patroni").await?.to_string();
+                ensure!(status.contains("cluster.unmanaged-primary"), "{status}");
+            }
+            Ok(())
+        })
+        .await?;
+    }
+    wait_until("the warning of a failover", within, async || {
+        let name = &cluster.agents[cluster.others(old)[0]].name;
+        let preview = ["failover", "--candidate", name, "--dry-run"];
+        let text = cluster.control_ok(&preview).await?;
+        ensure!(text.contains("would create a second primary"), "{text}");
+        Ok(())
+    })
+    .await?;
+
+    by_hand(&cluster, old, &["stop", "-m", "fast"])?;
+    cluster.wait_new_leader(old).await?;
+    cluster.start_agent(old)?;
+    cluster.wait_healthy().await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    let ledger = TestCluster::collect([writer]).await?;
+    cluster.finish(ledger).await
+}
+
 /// While paused, the operator restarts the primary and its agent, switches over, and kills the new primary. The agents update the leader
 /// lock accordingly but never fail over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,6 +61,8 @@ pub struct StatusSnapshot {
     pub replay: primacy_ha::ReplayMeter,
     /// Why the member's data may not lead or be replaced, and the text.
     pub data_problem: Option<(ProblemKind, String)>,
+    /// The primary without an agent for which the leader race waits.
+    pub unmanaged_primary: Option<primacy_model::ConnUrl>,
     /// What this member knows about the linked sites, if it asks them.
     pub linked_sites: Vec<primacy_model::link::SiteReport>,
     /// The member to choose while none leads.

@@ -41,6 +41,8 @@ pub enum Step {
     WaitUntil(Moment),
     /// Ask these members for their status (name to API address), then decide again.
     AskPeers(BTreeMap<MemberName, String>),
+    /// Ask these PostgreSQL servers whether they are primaries, then decide again.
+    AskServers(Vec<ConnUrl>),
     /// Ask these members how they see the leader, then decide again.
     AskPulses(BTreeMap<MemberName, String>),
     /// Ask these synchronous standbys to seal, then decide again.
@@ -167,7 +169,7 @@ impl Step {
     pub(crate) fn asks_members(&self) -> bool {
         matches!(
             self,
-            Step::AskPeers(_) | Step::AskPulses(_) | Step::AskSeals { .. }
+            Step::AskPeers(_) | Step::AskServers(_) | Step::AskPulses(_) | Step::AskSeals { .. }
         )
     }
 }

@@ -94,6 +94,12 @@ rules! {
         reason: "That primary may still accept writes, and it can take the lock itself.",
         remedy: "If the primary does not take the lock, `primacy why` prints its reason.",
     }
+    RaceUnmanagedPrimary = "race.unmanaged-primary" {
+        condition: "If the leader lock may have expired in maintenance mode, no standby takes it while the last primary's PostgreSQL \
+                    responds and may be a primary. The candidate of a failover does not wait.",
+        reason: "Nothing stops a primary whose agent has exited in maintenance mode, so a promotion would cause a split brain.",
+        remedy: "Start the agent of that primary, or stop its PostgreSQL.",
+    }
     RacePeerAhead = "race.peer-ahead" {
         condition: "A replica takes the leader lock only if no other candidate has a later WAL position. In synchronous mode, the last \
                     primary does not count.",

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
-    FailoverRequest, History, HistoryEntry, Lsn, Member, MemberName, Problem, Status, SyncState,
-    SystemIdentifier, Timeline, UpgradeKey,
+    FailoverRequest, History, HistoryEntry, Lsn, Member, MemberName, Problem, ProblemKind, Status,
+    SyncState, SystemIdentifier, Timeline, UpgradeKey,
 };
 
 /// The opaque version of a key, used only for equality checks and conditional writes.
@@ -111,8 +111,17 @@ impl Cluster {
     pub fn problems(&self) -> Vec<Problem> {
         let reports = self.members.iter().flat_map(|it| &it.data.problems);
         // A member key may be older than the leader key.
-        let is_current = |it: &&Problem| self.is_unlocked() || !it.is(crate::ProblemKind::NoLeader);
+        let is_current = |it: &&Problem| {
+            self.is_unlocked()
+                || !it.is(ProblemKind::NoLeader) && !it.is(ProblemKind::UnmanagedPrimary)
+        };
         self.triage(reports.filter(is_current).cloned().collect())
+    }
+
+    /// Returns the report of a standby that the last primary runs without its agent.
+    pub fn unmanaged_primary(&self) -> Option<Problem> {
+        let mut problems = self.problems().into_iter();
+        problems.find(|it| it.is(ProblemKind::UnmanagedPrimary))
     }
 
     /// Returns the slot names of the members whose keys are gone. The leader lists them for `member_slots_ttl`.

@@ -40,6 +40,9 @@ pub struct ArchivedWal {
 pub struct FlushedWal {
     pub system: SystemIdentifier,
     pub primary: MemberName,
+    /// The primary's address, which outlasts its member key. Releases before 0.8.0 write none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conn_url: Option<String>,
     /// The primary's timeline.
     pub timeline: Timeline,
     /// The positions of the primary and of the standbys in `/sync`.

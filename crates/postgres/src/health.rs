@@ -1,6 +1,7 @@
 //! Observations, probes, and trials of the running server.
 
 pub(crate) mod observe;
+pub(crate) mod other_primary;
 pub(crate) mod probe;
 pub(crate) mod profile;
 mod saturation;

@@ -8,8 +8,8 @@ use primacy_ha::{
     members_without_short_lease,
 };
 use primacy_model::{
-    Cluster, Member, Problem, ProblemKind, ReplicationSlot, ReplicationState, Role, SlotKind,
-    State, WalStatus, shared_addresses,
+    Cluster, ConnUrl, Member, Problem, ProblemKind, ReplicationSlot, ReplicationState, Role,
+    SlotKind, State, WalStatus, shared_addresses,
 };
 use tokio::time::Instant;
 
@@ -81,7 +81,13 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
         status.role != Role::Uninitialized || cluster.initialize.system_identifier().is_some();
     // A primary that has lost the DCS may still accept writes, because this member has promised not to take over.
     let is_promised = status.promise_end(Instant::now()).is_some();
-    if cluster.is_unlocked() && exists && !status.global.pause && !is_promised {
+    if let Some(ConnUrl { host, port, .. }) = &status.unmanaged_primary {
+        let text = format!(
+            "the last primary still runs at {host}:{port} without the leader lock, so no standby is promoted. Start the agent on that host, \
+             or stop its PostgreSQL. A forced failover would create a second primary"
+        );
+        report(ProblemKind::UnmanagedPrimary, scope, text);
+    } else if cluster.is_unlocked() && exists && !status.global.pause && !is_promised {
         let mut text = "the cluster has no leader. `primacy why` prints the reason".to_owned();
         if let Some(advice) = &status.advice {
             text = format!("{text}. {}", advice.text(scope));

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use primacy_config::parameters::Managed;
 use primacy_ha::{
     Action, BackgroundStep, CallbackEvent, Drain, Event, Job, JobReport, Lease, LocalStep,
     LogLevel, Moment, RewindState, Step, StepOutcome, StoreStep, Upstream, shares_slot,
 };
 use primacy_leases::Publication;
-use primacy_model::{JournalEvent, JournalKind, MemberName, Role, State, chain};
+use primacy_model::{ConnUrl, JournalEvent, JournalKind, MemberName, Role, State, chain};
 use primacy_postgres::{Callback, ObserveOptions, StopPolicy, Successors, WalMarker, kill_now};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -58,6 +59,17 @@ impl Shell {
                 self.report(async move {
                     let answers = ask_members(&client, members, former_leader.as_ref()).await;
                     Event::PeersAnswered(answers.into_iter().collect())
+                });
+            }
+            Action::AskServers(servers) => {
+                let local = self.postgres.server.clone();
+                self.report(async move {
+                    let ask = async |it: ConnUrl| {
+                        let is_primary = local.finds_primary(&it.host, it.port).await;
+                        is_primary.then_some(it)
+                    };
+                    let answers = join_all(servers.into_iter().map(ask)).await;
+                    Event::ServersAnswered(answers.into_iter().flatten().collect())
                 });
             }
             Action::AskPulses { members } => {

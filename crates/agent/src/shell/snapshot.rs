@@ -67,6 +67,7 @@ impl Shell {
                     .or_else(|| machine.site_problem(&effective.local.scope, clock::now())),
                 linked_sites: memory.link.reports.clone(),
                 advice: machine.advice(),
+                unmanaged_primary: machine.unmanaged_primary().cloned(),
                 wal_writer: machine.wal_writer(),
                 dcs_last_seen: self.store.last_seen,
                 pending_restart: memory.pending_restart.clone(),

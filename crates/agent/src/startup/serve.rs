@@ -266,6 +266,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         handovers: 0,
         replay: Default::default(),
         data_problem: None,
+        unmanaged_primary: None,
         linked_sites: Vec::new(),
         advice: None,
         wal_writer: None,

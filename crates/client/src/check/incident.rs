@@ -232,6 +232,10 @@ fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> 
                 "no member leads, but the standbys still report streaming, so their primary may be running without its agent",
                 UNMANAGED_PRIMARY_REMEDY,
             ),
+            None if cluster.unmanaged_primary().is_some() => doubtful(
+                "the last primary runs without its agent, so no standby is promoted",
+                UNMANAGED_PRIMARY_REMEDY,
+            ),
             None if global.pause => stopped("no member leads"),
             None if (documents.values().flatten()).any(|it| it.failsafe_mode_is_active) => {
                 doubtful(

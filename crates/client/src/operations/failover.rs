@@ -9,13 +9,24 @@ use primacy_model::{Cluster, Member};
 use primacy_net::Method;
 use tokio::time::{sleep, timeout};
 
-use crate::Remote;
+use super::pause::has_unmanaged_primary;
 use crate::observe::poll::RESPONSE_TIMEOUT;
+use crate::{Remote, global_config};
 
 /// Maximum time for a standby to receive what its running leader has now. One that streams needs milliseconds.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two requests for its position. An agent shares an observation for that long.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns a warning if the last primary may run without its agent, so that nothing would stop it. In maintenance mode, no standby asks
+/// that server.
+pub fn split_brain(cluster: &Cluster) -> Option<String> {
+    let is_suspected = global_config(cluster).pause && has_unmanaged_primary(cluster);
+    let suspicion = "no member leads, but the standbys still report streaming. Make sure that PostgreSQL has stopped on the last primary, \
+        because a failover would otherwise create a second primary";
+    let reported = cluster.unmanaged_primary().map(|it| it.text);
+    reported.or_else(|| is_suspected.then(|| suspicion.into()))
+}
 
 /// Returns what a failover to `candidate` gives up, or `None` if no loss is known.
 pub async fn loss(remote: &Remote, cluster: &Cluster, candidate: &Member) -> Option<Choice> {

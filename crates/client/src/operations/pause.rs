@@ -142,7 +142,7 @@ pub fn has_unmanaged_primary(cluster: &Cluster) -> bool {
 }
 
 /// What an operator must do if [`has_unmanaged_primary`].
-pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent, or make sure that its PostgreSQL or its host is down, before you run `primacy resume`. Otherwise a standby is promoted, and two primaries run.";
+pub const UNMANAGED_PRIMARY_REMEDY: &str = "Start that primary's agent. To fail over instead, first make sure that its PostgreSQL or its host is down, because two primaries would run otherwise.";
 
 /// Returns why no member can become the leader, if `store migrate` has closed this store. The end of a pause does not open it.
 pub fn closed_store(cluster: &Cluster) -> Option<String> {

@@ -1,12 +1,7 @@
-use std::io::IsTerminal;
-
 use primacy_client::long_operation::{Kind, LongOperation, pause_advice};
 use primacy_client::operations::Status;
 use primacy_client::operations::claim;
-use primacy_client::operations::pause::{
-    CLOSED_STORE_REMEDY, UNMANAGED_PRIMARY_REMEDY, closed_store, has_unmanaged_primary,
-    require_resumable,
-};
+use primacy_client::operations::pause::{CLOSED_STORE_REMEDY, closed_store, require_resumable};
 use primacy_client::{Remote, Target, global_config};
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationState};
@@ -44,7 +39,6 @@ pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failur
         require_resumable(&remote, &cluster)
             .await
             .map_err(Failure::Refused)?;
-        warn_of_split_brain(context, &cluster).await?;
     }
     let wait = context.options.is_set("wait");
     if set(context, &remote, &target, &cluster, pause, wait).await? != Status::Done {
@@ -86,18 +80,6 @@ async fn abandon(
         context.warn(late);
     }
     context.print("The operation is abandoned, and automatic failover is on.")
-}
-
-/// Asks only at a terminal, because scripts that were written for Patroni expect no question.
-async fn warn_of_split_brain(context: &mut Context, cluster: &Cluster) -> Result<(), Failure> {
-    if has_unmanaged_primary(cluster) {
-        context.warn(format!("No member leads, but the standbys still report streaming, so their primary may be running. {UNMANAGED_PRIMARY_REMEDY}"));
-        let has_terminal = context.console.is_terminal() && std::io::stdin().is_terminal();
-        if has_terminal && !context.console.confirm("Resume anyway?").await? {
-            refuse!("Cluster is still paused");
-        }
-    }
-    Ok(())
 }
 
 /// Warns if the cluster cannot spare a host. Operators pause it in order to stop one.

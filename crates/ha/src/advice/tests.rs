@@ -12,6 +12,7 @@ fn leaderless(wal: [Option<(u32, u64)>; 3]) -> World {
         w.cluster.history = History::from_json(r#"[[1, 1000, "no recovery target specified"]]"#);
         w.cluster.status.optime = Lsn(2000);
         w.cluster.status.flushed = Some(FlushedWal {
+            conn_url: None,
             system: world::system(),
             primary: "pg1".into(),
             timeline: Timeline(2),

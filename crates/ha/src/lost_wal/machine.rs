@@ -212,6 +212,7 @@ impl Machine {
                 .collect(),
             system: self.server.system_identifier.clone()?,
             primary: me.clone(),
+            conn_url: Some(self.local.conn_url.clone()),
             timeline,
             members,
         })

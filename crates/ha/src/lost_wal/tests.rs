@@ -17,6 +17,7 @@ const EARLIER: Lsn = Lsn(POSITION.0 - 100);
 
 fn published(mut world: World) -> World {
     world.cluster.status.flushed = Some(FlushedWal {
+        conn_url: None,
         system: world::system(),
         primary: "pg1".into(),
         timeline: Timeline(1),

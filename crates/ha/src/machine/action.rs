@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{MemberData, MemberName, PostmasterIdentity, Role, Status};
+use primacy_model::{ConnUrl, MemberData, MemberName, PostmasterIdentity, Role, Status};
 use serde_json::{Map, Value};
 
 use super::journal_entry::JournalEntry;
@@ -64,6 +64,8 @@ pub enum Action {
         /// The leader that has lost its lock. It is probably down, so the others do not wait for it as long as for each other.
         former_leader: Option<MemberName>,
     },
+    /// Ask these PostgreSQL servers whether they are primaries; answer with [`Event::ServersAnswered`].
+    AskServers(Vec<ConnUrl>),
     /// Ask the members how they see the leader (`GET /pulse`); answer with [`Event::PulsesAnswered`].
     AskPulses {
         /// Name to API address.

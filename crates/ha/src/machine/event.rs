@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::{
-    Cluster, MemberData, MemberName, Observation, PendingRestart, PostmasterIdentity,
+    Cluster, ConnUrl, MemberData, MemberName, Observation, PendingRestart, PostmasterIdentity,
     ScheduledRestart, SystemIdentifier,
 };
 
@@ -36,6 +36,8 @@ pub enum Event {
     },
     /// The other members reported their status.
     PeersAnswered(Peers),
+    /// Those of the asked servers that may be running as primaries.
+    ServersAnswered(Vec<ConnUrl>),
     /// The linked sites were asked. The list is empty if this member has stopped asking.
     SitesAnswered(Vec<primacy_model::link::SiteReport>),
     /// The members reported how they see the leader.

@@ -247,6 +247,7 @@ impl Machine {
             }
             Event::ClusterFollowed(cluster) => {
                 self.remember_view(&cluster);
+                self.note_management(&cluster);
                 self.view = Some(cluster);
                 self.has_view(now);
             }
@@ -261,7 +262,10 @@ impl Machine {
                     *server = true;
                 }
             }
-            Event::PeersAnswered(_) | Event::PulsesAnswered(_) | Event::SealsAnswered(_)
+            Event::PeersAnswered(_)
+            | Event::ServersAnswered(_)
+            | Event::PulsesAnswered(_)
+            | Event::SealsAnswered(_)
                 if self.pass == Pass::Asking && !self.answers_are_current(now) =>
             {
                 // The server has changed, or another member may have led meanwhile, for example while this host was suspended. The WAL
@@ -271,6 +275,13 @@ impl Machine {
             Event::PeersAnswered(peers) => {
                 if self.pass == Pass::Asking {
                     self.passes.peers = Some(peers);
+                    self.decide(now, wall, actions);
+                }
+            }
+            Event::ServersAnswered(primaries) => {
+                if self.pass == Pass::Asking {
+                    self.memory.race.unmanaged_primary = primaries.first().cloned();
+                    self.passes.answers.primaries = Some(primaries);
                     self.decide(now, wall, actions);
                 }
             }

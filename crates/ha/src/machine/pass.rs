@@ -163,6 +163,7 @@ impl Machine {
                 self.follow_seal(&cluster, now);
                 self.saw_failsafe_map(&cluster, now);
                 self.take_configuration(&cluster, now, actions);
+                self.note_management(&cluster);
                 self.view = Some(cluster);
                 self.read.received_at = now;
                 self.track_leaderless(now);
@@ -351,6 +352,10 @@ impl Machine {
                     members,
                     former_leader: former_leader.cloned(),
                 });
+            }
+            Step::AskServers(servers) => {
+                self.pass = Pass::Asking;
+                actions.push(Action::AskServers(servers));
             }
             Step::AskPulses(members) => {
                 self.pass = Pass::Asking;

@@ -10,6 +10,7 @@ mod request;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
+mod unmanaged_primary;
 pub(crate) mod votes;
 
 use std::time::Duration;
@@ -36,6 +37,9 @@ pub(crate) use members::failover_limitation;
 
 pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = drop_schedule(s, cluster, why).or_else(|| drop_abandoned(s, cluster, why)) {
+        return Ok(step);
+    }
+    if let Some(step) = unmanaged_primary::defer(s, cluster, why) {
         return Ok(step);
     }
     if let Some(step) =

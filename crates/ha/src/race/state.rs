@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_model::api::StatusDocument;
-use primacy_model::{Lsn, MemberName, Tags, Timeline, Version};
+use primacy_model::{ConnUrl, Lsn, MemberName, Tags, Timeline, Version};
 
 use crate::replay::Replay;
 use crate::time::Moment;
@@ -68,6 +68,10 @@ pub struct RaceProgress {
     pub is_handed_over: bool,
     /// No member leads, and an operator has chosen this one.
     pub is_operator_candidate: bool,
+    /// The last leader that this agent has seen was outside maintenance mode, so its primary has stopped when the lease has ended.
+    pub was_leader_managed: bool,
+    /// The last primary, if it answered as one when it was last asked. A leader and maintenance mode clear it.
+    pub unmanaged_primary: Option<ConnUrl>,
     /// The last lock request had no response. It may still apply, after other members have led.
     pub acquisition_outcome_unknown: bool,
     /// The version of `/sync` on which the race was decided.

@@ -167,6 +167,8 @@ pub struct SealAnswers {
     pub pulses: Option<BTreeMap<MemberName, Option<Pulse>>>,
     /// Their seals, if they were asked, or why there is none.
     pub seals: Option<BTreeMap<MemberName, Result<SealReport, String>>>,
+    /// The servers that may be running as primaries, if the servers of former leaders were asked.
+    pub primaries: Option<Vec<primacy_model::ConnUrl>>,
 }
 
 /// What the new leader replaces, each in the version that it has read.

@@ -114,6 +114,10 @@ impl World {
                     }),
                     ..FollowProgress::default()
                 },
+                race: crate::race::state::RaceProgress {
+                    was_leader_managed: true,
+                    ..Default::default()
+                },
                 ..Memory::default()
             },
             job: None,
@@ -286,6 +290,7 @@ impl World {
             Step::Wait
                 | Step::WaitUntil(_)
                 | Step::AskPeers(_)
+                | Step::AskServers(_)
                 | Step::AskPulses(_)
                 | Step::AskSeals { .. }
         );

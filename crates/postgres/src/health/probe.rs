@@ -325,12 +325,14 @@ impl Address {
 
 /// Whether the PostgreSQL server at this address responds to a new connection. A refused connection is no response.
 pub async fn responds_to_connections(host: &str, port: u16, deadline: Instant) -> bool {
-    let ask = async {
-        let mut stream = primacy_net::connect_at_once(host, port, deadline).await?;
-        stream.write_all(&GSS_REQUEST).await?;
-        stream.read_exact(&mut [0]).await
-    };
-    matches!(timeout_at(deadline, ask).await, Ok(Ok(_)))
+    let ask = async { greet(primacy_net::connect_at_once(host, port, deadline).await?).await };
+    matches!(timeout_at(deadline, ask).await, Ok(Ok(())))
+}
+
+/// Waits for the first byte of a postmaster, which needs no login.
+pub(crate) async fn greet(mut stream: TcpStream) -> io::Result<()> {
+    stream.write_all(&GSS_REQUEST).await?;
+    stream.read_exact(&mut [0]).await.map(drop)
 }
 
 async fn probe_connection(address: &Address, deadline: Instant) -> ProbeResult {

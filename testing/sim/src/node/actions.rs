@@ -45,6 +45,7 @@ impl World {
                     world.step(task, Event::Observed { sent, observation });
                 });
             }
+            Action::AskServers(servers) => self.ask_servers(task, servers),
             Action::AskPulses { members } => self.ask_pulses(task, members.into_keys().collect()),
             Action::AskSeals { request, members } => {
                 self.ask_seals(task, &request, members.into_keys().collect());
@@ -309,6 +310,23 @@ impl World {
             watchdog_failed: false,
             failsafe_active: self.failsafe_is_active(peer),
         })
+    }
+
+    /// Models `Server::finds_primary`: a server that hangs counts as a primary, and one that cannot be reached does not.
+    fn ask_servers(&mut self, task: AgentTask, mut servers: Vec<primacy_model::ConnUrl>) {
+        self.agent_after(task, Duration::from_millis(500), move |world| {
+            servers.retain(|server| {
+                Self::node_of(&server.host).is_some_and(|peer| {
+                    let (here, there) = (End::Node(task.node), End::Node(peer));
+                    let server = &world.servers[peer];
+                    world.network.passes(here, there)
+                        && world.network.passes(there, here)
+                        && server.running.is_some()
+                        && (server.is_primary() || server.hung > 0)
+                })
+            });
+            world.step(task, Event::ServersAnswered(servers));
+        });
     }
 
     /// Models `peers::ask_members`: asks all members in parallel with a timeout. Each makes a new observation.

@@ -56,6 +56,7 @@ pub(super) fn replica() -> StatusSnapshot {
         handovers: 0,
         replay: Default::default(),
         data_problem: None,
+        unmanaged_primary: None,
         linked_sites: Vec::new(),
         advice: None,
         wal_writer: None,

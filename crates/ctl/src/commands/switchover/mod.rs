@@ -242,6 +242,9 @@ async fn describe_failover(
             demoting.unwrap_or_default(),
             candidate.name
         ))?;
+        if let Some(warning) = failover::split_brain(cluster) {
+            context.print(format!("Warning: {warning}"))?;
+        }
         match failover::loss(remote, cluster, &candidate).await {
             Some(loss) => context.print(format!("Warning: {loss}"))?,
             None => {

@@ -38,6 +38,9 @@ pub(super) async fn plan(
         None => choose_candidate(context, scope, cluster, kind).await?,
     };
     if kind == Kind::Failover {
+        if let Some(warning) = failover::split_brain(cluster) {
+            context.warn(warning);
+        }
         if let Some(candidate) = &candidate
             && let Some(loss) = failover::loss(remote, cluster, candidate).await
         {

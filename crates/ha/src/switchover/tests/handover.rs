@@ -352,6 +352,7 @@ fn a_lagging_standby_waits_for_the_former_leader_if_the_successor_gives_up() {
             w.cluster.members[0].data.state = Some(State::Starting);
             w.cluster.status.optime = end;
             w.cluster.status.flushed = Some(FlushedWal {
+                conn_url: None,
                 system: system(),
                 primary: "pg1".into(),
                 timeline: Timeline(1),

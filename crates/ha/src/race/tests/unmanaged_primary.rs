@@ -1,0 +1,76 @@
+use primacy_model::{ConnUrl, FlushedWal, Timeline};
+
+use crate::tests::driver::Driver;
+use crate::tests::world::{self, World};
+use crate::{Rule, Step, StoreStep};
+
+const OLD: &str = "postgres://pg1:5432/postgres";
+
+fn old_primary() -> Vec<ConnUrl> {
+    Vec::from_iter(ConnUrl::parse(OLD))
+}
+
+fn after_maintenance() -> World {
+    (World::unlocked("pg2").silence()).with(|w| w.memory.race.was_leader_managed = false)
+}
+
+fn acquires(world: World) -> bool {
+    matches!(world.step(), Step::Store(StoreStep::AcquireLeader { .. }))
+}
+
+#[test]
+fn race_unmanaged_primary_waits_only_while_that_server_answers() {
+    let answered = |primaries| after_maintenance().with(|w| w.answers.primaries = Some(primaries));
+    assert_eq!(after_maintenance().step(), Step::AskServers(old_primary()));
+    let step = answered(old_primary()).because(Rule::RaceUnmanagedPrimary);
+    assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
+    assert!(acquires(answered(Vec::new())));
+    assert!(acquires(
+        answered(old_primary()).with(|w| w.memory.race.is_operator_candidate = true)
+    ));
+    assert!(
+        acquires(World::unlocked("pg2").silence()),
+        "an ordinary failover asks no server"
+    );
+}
+
+#[test]
+fn a_new_agent_finds_the_last_primary_in_the_status_key() {
+    let world = after_maintenance().with(|w| {
+        w.cluster.members.remove(0);
+        w.last_healthy = Some(w.cluster.clone());
+        w.cluster.status.flushed = Some(FlushedWal {
+            system: world::system(),
+            primary: "pg1".into(),
+            conn_url: Some(OLD.into()),
+            timeline: Timeline(1),
+            members: Default::default(),
+            followers: Default::default(),
+        });
+    });
+    assert_eq!(world.step(), Step::AskServers(old_primary()));
+}
+
+#[test]
+fn a_leader_is_managed_only_after_it_has_left_maintenance_mode_itself() {
+    let mut machine = Driver::starting(World::of("pg2")).machine;
+    // Each row has the cluster's pause, that in the leader's member key, and the result.
+    for (is_paused, published, is_managed) in [
+        (false, Some(false), true),
+        (false, None, true),
+        (true, Some(false), false),
+        (false, None, false),
+        (false, Some(true), false),
+        (false, Some(false), true),
+    ] {
+        let mut cluster = World::of("pg2").cluster;
+        match published {
+            Some(pause) => cluster.members[0].data.pause = pause,
+            None => drop(cluster.members.remove(0)),
+        }
+        machine.global.pause = is_paused;
+        machine.note_management(&cluster);
+        let result = machine.memory.race.was_leader_managed;
+        assert_eq!(result, is_managed, "{is_paused} {published:?}");
+    }
+}

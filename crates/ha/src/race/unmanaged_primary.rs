@@ -1,0 +1,81 @@
+//! Keeps the standbys from a free leader lock while the last primary runs without its agent.
+//!
+//! The end of a lease normally proves that the primary has stopped, because its agent or its fence stops it first. In maintenance mode,
+//! neither does. So a standby that has not seen the leader outside maintenance mode asks that server itself. A server that cannot be
+//! reached delays nothing, because a failed host looks the same.
+
+use primacy_model::{Cluster, ConnUrl};
+
+use super::state::RACE_INTERVAL;
+use crate::decision::{LogLevel, Step};
+use crate::follow;
+use crate::machine::Machine;
+use crate::reasons::Reasons;
+use crate::rules::Rule;
+use crate::situation::Situation;
+
+/// Returns what this member does instead of racing for the lock, or `None` if it may race.
+pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    let race = &s.memory.race;
+    if race.was_leader_managed
+        || race.is_operator_candidate
+        || s.global.pause
+        || s.global.standby_cluster.is_some()
+        || s.is_primary()
+    {
+        return None;
+    }
+    let Some(primaries) = &s.answers.primaries else {
+        let servers = last_primaries(s, cluster);
+        return (!servers.is_empty()).then_some(Step::AskServers(servers));
+    };
+    let ConnUrl { host, port, .. } = primaries.first()?;
+    why.record_and_log(
+        Rule::RaceUnmanagedPrimary,
+        LogLevel::Warning,
+        format!("the last primary still runs at {host}:{port}, and nothing would stop it after a failover"),
+    );
+    Some(match follow::keep_following(s, cluster, why) {
+        Step::Wait => {
+            why.summary("not racing for the lock: the last primary runs without its agent");
+            Step::WaitUntil(s.now + RACE_INTERVAL)
+        }
+        step => step,
+    })
+}
+
+/// Returns the addresses of the last leader that this agent has seen, and of the last one that has written `/status`. An agent that
+/// started after the lock expired knows only the second, and Patroni publishes only the first.
+fn last_primaries(s: &Situation<'_>, cluster: &Cluster) -> Vec<ConnUrl> {
+    let seen = s.last_healthy.and_then(Cluster::leader_member);
+    let seen = seen.and_then(|it| it.data.conn_url.as_ref());
+    let published = (cluster.status.flushed.as_ref()).and_then(|it| it.conn_url.as_ref());
+    (seen
+        .into_iter()
+        .chain(published.filter(|url| Some(*url) != seen)))
+    .filter(|url| **url != s.local.conn_url)
+    .filter_map(|url| ConnUrl::parse(url))
+    .collect()
+}
+
+impl Machine {
+    /// Records whether the leader's agent stops its primary when the lease ends. An agent that has exited in maintenance mode may leave a
+    /// member key from before, or none.
+    pub(crate) fn note_management(&mut self, cluster: &Cluster) {
+        let race = &mut self.memory.race;
+        if self.global.pause {
+            race.was_leader_managed = false;
+        } else if let Some(leader) = cluster.leader_member() {
+            race.was_leader_managed = !leader.data.pause;
+        }
+        if self.global.pause || !cluster.is_unlocked() {
+            race.unmanaged_primary = None;
+        }
+    }
+
+    /// Returns the address of the primary for which this member's race waits.
+    pub fn unmanaged_primary(&self) -> Option<&ConnUrl> {
+        let server = self.memory.race.unmanaged_primary.as_ref();
+        server.filter(|_| self.server.process.is_alive())
+    }
+}
