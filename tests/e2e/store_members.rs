@@ -104,8 +104,21 @@ mod long {
             report.contains("1 of 1 members can decide, 1 are needed"),
             "{report}"
         );
+        // The survivor has demoted itself, and cannot know that the others have not continued without it.
+        let name = cluster.agents[leader].name.clone();
+        wait_until(
+            "the operator's choice",
+            cluster.timing.recovery(),
+            async || {
+                cluster
+                    .control(&["failover", "--candidate", &name, "--force"])
+                    .await?;
+                ensure!(cluster.agents[leader].check("/primary").await? == 200);
+                Ok(())
+            },
+        )
+        .await?;
         writer.wait_progress(cluster.timing.recovery()).await?;
-        ensure!(cluster.leader().await? == leader, "the leader has changed");
 
         cluster.start_all()?;
         ensure!(

@@ -156,6 +156,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     }
     if !owner
         && !s.is_primary()
+        && !new_store::has_invalid_records(s, cluster)
         && let Some(step) = seal::decide(s, cluster, why)
     {
         return Ok(step);

@@ -244,10 +244,10 @@ rules! {
         remedy: "None. Slots become complete while the member follows a primary.",
     }
     RaceRecoveredStore = "race.recovered-store" {
-        condition: "After `store recover` in synchronous mode, only a running primary keeps the leader lock. Any other member waits for \
-                    `ttl` if there are other members, and for as long as one of them reports a later timeline or none.",
-        reason: "The recovered copy may be older than the last failover.",
-        remedy: "Start PostgreSQL on all remaining members. If none leads then, run the failover that `primacy list` names.",
+        condition: "After `store recover`, `store restore`, or an abandoned restore or move of the store, only a running primary or the \
+                    candidate of a failover takes or keeps the leader lock.",
+        reason: "The keys may be older than the last failover, so they can name members that are missing commits.",
+        remedy: "Start all remaining members, and run the failover that `primacy list` names.",
     }
     RaceUnconfirmedLock = "race.unconfirmed-lock" {
         condition: "A standby that finds the leader key in its name, without the result of a race, releases the key and races again.",

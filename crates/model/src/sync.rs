@@ -19,7 +19,8 @@ pub struct SyncState {
     /// In quorum mode, until all standbys have streamed from the leader: the lowest timeline from which a member was promoted since they
     /// last did. Each later number may belong to several timelines. Patroni ignores it.
     pub promoted_from: Option<Timeline>,
-    /// The value is from a recovered copy of the store, and no leader has written it since. The standbys may have been replaced.
+    /// The store was recovered or restored, or an operation was abandoned, and no primary has written the key since. All keys may be
+    /// older than the last failover. This mark is also set without synchronous replication.
     pub is_recovered: bool,
     /// The version to compare with when changing the key; `None` when there is no key.
     pub version: Option<Version>,
@@ -33,8 +34,11 @@ impl SyncState {
             .get("leader")
             .and_then(Value::as_str)
             .filter(|name| !name.is_empty());
+        // Kubernetes has only strings.
+        let is_recovered = value["recovered"] == true || value["recovered"] == "true";
         let Some(leader) = leader else {
             return SyncState {
+                is_recovered,
                 version: Some(version),
                 ..SyncState::default()
             };
@@ -48,7 +52,6 @@ impl SyncState {
             let names = joined.unwrap_or_default().split(',').map(str::trim);
             names.filter(|name| !name.is_empty()).collect()
         });
-        // Kubernetes has only strings.
         let number = |field: &str| match value.get(field) {
             Some(Value::Number(number)) => number.as_u64(),
             Some(Value::String(text)) => text.trim().parse().ok(),
@@ -64,7 +67,7 @@ impl SyncState {
                 .and_then(|q| u32::try_from(q).ok())
                 .unwrap_or(0),
             promoted_from: number("promoted_from").and_then(Timeline::known),
-            is_recovered: value["recovered"] == true,
+            is_recovered,
             version: Some(version),
         }
     }

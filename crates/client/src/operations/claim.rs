@@ -7,6 +7,7 @@ use primacy_config::Map;
 use primacy_model::{Cluster, chain};
 
 use super::config::{self, WRITE_ATTEMPTS};
+use super::records;
 use crate::long_operation::{
     Claim, Kind, LongOperation, obstacle, refuse_foreign_primary, remove_records, with_config,
 };
@@ -102,8 +103,8 @@ pub async fn end_restore(
     .await
 }
 
-/// Gives up the operation with this name, and ends its pause.
-pub async fn abandon(remote: &Remote, target: &Target, name: &str) -> Result<(), Error> {
+/// Gives up the operation with this name, ends its pause, and returns it.
+pub async fn abandon(remote: &Remote, target: &Target, name: &str) -> Result<LongOperation, Error> {
     let (cluster, now) = (remote.read(target).await?, Timestamp::now());
     let Some(operation) = LongOperation::all(&cluster, now).find(|it| it.kind.name() == name)
     else {
@@ -117,6 +118,11 @@ pub async fn abandon(remote: &Remote, target: &Target, name: &str) -> Result<(),
     if operation.claim.is_none() && !operation.kind.pauses() {
         return Err(Error::Refused(operation.refusal()));
     }
+    // A restore replaces the data that the keys describe, and during a move the primary may have used the other store.
+    if matches!(operation.kind, Kind::Restore | Kind::StoreMigration) {
+        refuse_foreign_primary(&cluster).map_err(Error::Refused)?;
+        records::invalidate(&remote.cluster(target)).await?;
+    }
     change(remote, target, |cluster, config| {
         if LongOperation::all(cluster, now).any(|it| it.kind == operation.kind) {
             remove_records(config, operation.kind);
@@ -127,7 +133,8 @@ pub async fn abandon(remote: &Remote, target: &Target, name: &str) -> Result<(),
         }
         Ok(())
     })
-    .await
+    .await?;
+    Ok(operation)
 }
 
 fn end_unowned_pause(cluster: &Cluster, config: &mut Map) {

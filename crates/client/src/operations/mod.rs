@@ -6,6 +6,7 @@ pub mod config;
 pub mod failover;
 pub mod overrides;
 pub mod pause;
+pub mod records;
 pub mod settings;
 pub mod switchover;
 pub mod synchronous;

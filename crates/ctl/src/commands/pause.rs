@@ -11,6 +11,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::error::refuse;
 use crate::procedures::pause::{set, wait_for};
+use crate::procedures::successor;
 
 pub(super) async fn run(context: &mut Context, pause: bool) -> Result<(), Failure> {
     let target = context.target_of_own_group()?;
@@ -53,13 +54,7 @@ async fn abandon(
     target: &Target,
     name: &str,
 ) -> Result<(), Failure> {
-    claim::abandon(remote, target, name).await?;
-    if name == Kind::Restore.name() {
-        context.warn(
-            "keep the host that ran the restore off until another member is the leader. Otherwise that host can become the leader \
-             with its restored data, and the other members then lose the commits after its recovery target",
-        );
-    }
+    let operation = claim::abandon(remote, target, name).await?;
     let cluster = remote.read(target).await?;
     if let Some(obstacle) = closed_store(&cluster) {
         context.fail_if_strict("no failover is possible in this DCS");
@@ -78,6 +73,16 @@ async fn abandon(
         && let Some(late) = wait_for(remote, target, &cluster, false).await?
     {
         context.warn(late);
+    }
+    if operation.kind == Kind::Restore {
+        let host = operation.claim.map(|it| it.host);
+        successor::appoint(context, remote, target, host.as_deref()).await?;
+    }
+    if remote.read(target).await?.sync.is_recovered {
+        return context.print(
+            "The operation is abandoned. If its primary is not running, no standby is promoted automatically, because the standbys may be \
+             missing commits. Then run the failover that `primacy list` names.",
+        );
     }
     context.print("The operation is abandoned, and automatic failover is on.")
 }

@@ -4,11 +4,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use itertools::Itertools;
-use primacy_client::{Remote, store_deadline};
+use primacy_client::operations::records;
+use primacy_client::store_deadline;
 use primacy_config::{DcsSection, HostPort};
-use primacy_dcs::{
-    ClusterStore, Host, Majority, Namespace, Outcome, Roster, StoreError, StoreMemberState,
-};
+use primacy_dcs::{ClusterStore, Host, Majority, Namespace, Roster, StoreError, StoreMemberState};
 use primacy_raft::{Backup, MemberChange, Overview, Remains};
 use tokio::time::Instant;
 
@@ -18,6 +17,10 @@ use crate::embedded::{CHANGE_TIMEOUT, STATUS_TIMEOUT, embedded};
 use crate::error::refuse;
 use crate::procedures::migrate;
 use crate::render::{self, Format};
+
+/// The consequence of [`invalidate_records`].
+const NEXT_LEADER: &str = "A primary that still accepts writes remains the leader. Any other member may be missing commits, so it is \
+    promoted only by `primacy failover --candidate`, for which `primacy list` names the best member.";
 
 pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let action = context
@@ -84,16 +87,20 @@ async fn restore(context: &mut Context, path: &Path) -> Result<(), Failure> {
     for key in backup.keys.keys() {
         context.print(key)?;
     }
-    context.print("These keys are written to the store unless they exist. Changes since the backup are lost. The store does not know which standbys were synchronous: start all agents before a new primary is elected, or it may lack transactions. Members of the former store cannot return with their files.",)?;
+    context.print("These keys are written to the store unless they exist. Changes since the backup are lost. Members of the former store cannot return with their files.",)?;
+    context.print(NEXT_LEADER)?;
     if context.options.is_set("dry-run") {
         return would(context, "restore these keys");
     }
     let question = "Are you sure you want to restore the store?";
     context.confirm(question, "Aborted restore").await?;
+    // The restored history lets a waiting standby race at once.
+    invalidate_records(context).await?;
     let restored = client
         .restore(&backup, Instant::now() + STATUS_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
+    invalidate_records(context).await?;
     context.print(format!(
         "Restored {} keys, {} existed",
         restored.written.len(),
@@ -123,13 +130,14 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
     } else if remains.has_data() {
         context.print(format!(
         "The store has lost its majority: {lost} cannot decide. {survivor} can continue alone with its own data. Given up are all \
-         changes that it has not received, also if they were acknowledged, and the data of all other members. A member that \
-         was down or cut off before the others may then lead without their later commits."
+         changes that it has not received, also if they were acknowledged, and the data of all other members."
     ))?;
     } else {
-        context.print(format!("No host that responds has data of the store. {survivor} can create an empty one. A standby then leads only after \
-            `primacy failover --candidate`. A former primary that has not followed another one leads by itself, without later commits."))?;
+        context.print(format!(
+            "No host that responds has data of the store. {survivor} can create an empty one."
+        ))?;
     }
+    context.print(NEXT_LEADER)?;
     context.print(format!(
         "First make sure that the agents on {lost} and their PostgreSQL servers are stopped. If they only cannot be reached, they may \
          continue as a second cluster, with a primary of their own, until they reach {survivor}."
@@ -143,10 +151,10 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         .recover(&remains, Instant::now() + CHANGE_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
-    if let Err(error) = mark_recovered(&context.connect()?).await {
-        context.print(format!(
-            "If the leader changes now, `primacy why` may overlook lost commits: {error}"
-        ))?;
+    if let Err(error) = invalidate_records(context).await {
+        context.warn(format!(
+            "a member that is missing commits may now be promoted automatically, because the store has not recorded its recovery: {error}"
+        ));
     }
     status(context).await?;
     context.print(match is_generated(context)? {
@@ -159,27 +167,20 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
     ))
 }
 
-/// Marks each `/sync`, so that a failover by its old value counts as one that can lose commits. The former primary then saves its rows.
-async fn mark_recovered(remote: &Remote) -> Result<(), StoreError> {
-    let (mut namespace, deadline) = (Namespace::new(&remote.namespace), store_deadline());
-    namespace.replace(
-        remote
-            .store
-            .read(namespace.prefix(), deadline)
-            .await?
-            .entries,
-    );
-    for (scope, cluster) in namespace.take_changes() {
+/// Keeps each cluster of the store from electing a leader by its keys. The command's own cluster may have no key yet.
+async fn invalidate_records(context: &mut Context) -> Result<(), Failure> {
+    let remote = context.connect()?;
+    let mut namespace = Namespace::new(&remote.namespace);
+    let listed = remote.store.read(namespace.prefix(), store_deadline());
+    namespace.replace(listed.await?.entries);
+    let scopes = namespace.take_changes().into_iter().map(|(scope, _)| scope);
+    let own = context
+        .target_of_own_group()
+        .ok()
+        .filter(|it| it.group.is_none());
+    for scope in scopes.chain(own.map(|it| it.scope)).unique() {
         let store = ClusterStore::new(remote.store.clone(), &remote.namespace, &scope);
-        let mut sync = cluster.unwrap_or_default().sync;
-        // A sealed standby writes the same value again.
-        while sync.is_active() {
-            sync.is_recovered = true;
-            match store.write_sync(&sync, sync.version, deadline).await? {
-                Outcome::Done(_) => break,
-                Outcome::ConditionFailed => sync = store.read(deadline).await?.sync,
-            }
-        }
+        records::invalidate(&store).await?;
     }
     Ok(())
 }

@@ -11,5 +11,6 @@ pub(crate) mod restart;
 pub(crate) mod restore;
 pub(crate) mod setup;
 pub(crate) mod steps;
+pub(crate) mod successor;
 pub(crate) mod upgrade;
 mod voters;

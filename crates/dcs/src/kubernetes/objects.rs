@@ -63,7 +63,13 @@ const FAILOVER: Slot = Slot::Fields(
 );
 const SYNC: Slot = Slot::Fields(
     "sync",
-    &["leader", "sync_standby", "quorum", "promoted_from"],
+    &[
+        "leader",
+        "sync_standby",
+        "quorum",
+        "promoted_from",
+        "recovered",
+    ],
 );
 const STATUS: [&str; 6] = [
     "optime",
@@ -436,7 +442,7 @@ mod tests {
             (
                 "sync",
                 r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#,
-                json!({"leader": "a", "quorum": "1", "sync_standby": "b,c", "promoted_from": null}),
+                json!({"leader": "a", "quorum": "1", "sync_standby": "b,c", "promoted_from": null, "recovered": null}),
             ),
             (
                 "failover",

@@ -3,7 +3,7 @@
 use primacy_model::{Cluster, Initialize, SyncState};
 
 use crate::decision::{InitializePrecondition, Step, StoreStep};
-use crate::race::recovered_store;
+use crate::race::new_store;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
@@ -42,8 +42,8 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("writing the dynamic configuration");
         return Some(write_config(cluster));
     }
-    if recovered_store::has_inherited_lock(s, cluster) {
-        return recovered_store::release(s, why);
+    if new_store::has_inherited_lock(s, cluster) {
+        return new_store::release(s, why);
     }
     if s.memory.sync.write_outcome_unknown && s.wants_sync() && cluster.sync.has_leader(s.me()) {
         why.record(
@@ -53,10 +53,13 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));
     }
-    if cluster.sync.is_recovered && s.wants_sync() && cluster.sync.has_leader(s.me()) {
+    // A synchronous leader replaces another member's `/sync` anyway. Without the mark, its standbys would be eligible until then.
+    let is_own = !s.sync_is_active(cluster) || cluster.sync.has_leader(s.me());
+    let leads = s.wal().is_some_and(|wal| wal.is_primary()) && is_own;
+    if cluster.sync.is_recovered && (leads || s.global.standby_cluster.is_some()) {
         why.record(
             Rule::DataRepairKeys,
-            "/sync is from a recovered copy of the store",
+            "/sync is marked as possibly outdated, and this member leads",
         );
         why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(SyncState {

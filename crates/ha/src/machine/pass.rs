@@ -449,8 +449,8 @@ impl Machine {
                 self.heartbeat.requested_ttl = self.global.ttl;
                 let sync = self.view.as_ref().map(|view| &view.sync);
                 let wanted = self.global.synchronous_mode != SynchronousMode::Off;
-                self.memory.race.sync_version =
-                    sync.filter(|_| wanted).and_then(|sync| sync.version);
+                let judged = sync.filter(|sync| wanted || sync.is_recovered);
+                self.memory.race.sync_version = judged.and_then(|sync| sync.version);
             }
             _ => {}
         }

@@ -5,7 +5,6 @@ mod former_leader;
 pub(crate) mod members;
 pub(crate) mod new_store;
 pub(crate) mod position;
-pub(crate) mod recovered_store;
 mod request;
 pub(crate) mod state;
 #[cfg(test)]
@@ -42,9 +41,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if let Some(step) = unmanaged_primary::defer(s, cluster, why) {
         return Ok(step);
     }
-    if let Some(step) =
-        new_store::defer(s, cluster, why).or_else(|| recovered_store::defer(s, cluster, why))
-    {
+    if let Some(step) = new_store::defer(s, cluster, why) {
         return Ok(step);
     }
     if let Some((until, reason)) = back_off(s, cluster, why) {

@@ -1,4 +1,4 @@
-//! Who may lead in a store that knows of no leader: it is new, was emptied, or the agents use another `scope`, `namespace`, or host.
+//! Who may lead if the store does not know the last leader: it is new, was emptied, or the agents use another `scope`, `namespace`, or host.
 //!
 //! Such a store does not show which member has the acknowledged commits. The last primary may still run while its agent is stopped, and
 //! a leader that lacks its commits would have them rewound. Therefore:
@@ -10,6 +10,9 @@
 //! - Data that another program has last run as a primary waits only for `loop_wait`, in which a running agent notices the free lock. An
 //!   operator has chosen it as the primary, for example by a restore or an upgrade.
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
+//!
+//! The keys of a store that was recovered or restored, or in which an operation was abandoned, may be older than a failover. The command
+//! marks `/sync`. Until a primary has removed that mark, only a running primary or an operator's candidate leads.
 
 use std::time::Duration;
 
@@ -48,10 +51,18 @@ pub(crate) fn needs_operator(s: &Situation<'_>) -> bool {
 
 /// Returns what this member does instead of racing for the lock, or `None` if it may race.
 pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
-    if s.is_primary() || s.memory.race.is_operator_candidate || has_been_led(cluster) {
+    if s.is_primary() || s.memory.race.is_operator_candidate {
         return None;
     }
-    if s.memory.race.has_new_scope && s.global.standby_cluster.is_some() {
+    if has_invalid_records(s, cluster) {
+        why.record(
+            Rule::RaceRecoveredStore,
+            "the store was recovered or restored, or an operation was abandoned: a member that is down may have later commits",
+        );
+        why.summary("waiting for an operator to choose a candidate");
+        return Some(Step::Wait);
+    }
+    if has_been_led(cluster) || s.memory.race.has_new_scope && s.global.standby_cluster.is_some() {
         return None;
     }
     if needs_operator(s) {
@@ -80,6 +91,32 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
         "waiting for {setting} before the leader race, since another member may run as the primary"
     ));
     Some(Step::WaitUntil(end.min(s.now + RACE_INTERVAL)))
+}
+
+/// Returns whether the leader key and `/sync` may name members that are missing commits. A standby cluster has no commits of its own.
+pub(crate) fn has_invalid_records(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    cluster.sync.is_recovered && s.global.standby_cluster.is_none()
+}
+
+/// Returns whether this lock holder has its lock only from such records, and has not begun to use it.
+pub(crate) fn has_inherited_lock(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    has_invalid_records(s, cluster)
+        && !s.is_primary()
+        && !s.is_being_promoted()
+        && s.memory.race.sync_version != cluster.sync.version
+}
+
+/// Releases such a lock. A job must end first, and a running server must show its role.
+pub(crate) fn release(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
+    let may_write = s.server.process.is_alive() && s.may_be_promoted();
+    (s.job.is_none() && !may_write).then(|| {
+        why.record(
+            Rule::RaceRecoveredStore,
+            "the leader key is from before the recovery of the store, or from an abandoned operation",
+        );
+        why.summary("released leader key voluntarily: another member may have led since");
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    })
 }
 
 /// Publishes the configuration that this member remembers if there is neither `/config` nor a leader to write it. Without the key

@@ -98,8 +98,8 @@ impl Life {
             .await?
             .success()?;
         // An empty store cannot name a candidate, so the operator chooses the one that was synchronous.
-        let must_choose = output.contains("A standby then leads only after")
-            && !self.nodes.contains(&former.leader);
+        let must_choose =
+            output.contains("can create an empty one") && !self.nodes.contains(&former.leader);
         let choice = former
             .synchronous
             .filter(|it| self.nodes.contains(it))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use primacy_model::{
     Cluster, ControlState, DataDirectory, Initialize, Role, Status, SyncState, SystemIdentifier,
-    Timeline, Version,
+    Version,
 };
 
 use crate::tests::world::{NOW, World, system};
@@ -225,28 +225,41 @@ fn race_recovered_store_leaves_the_lock_only_to_a_running_primary() {
         Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
     assert!(clears_mark(recovered(World::of("pg1"))));
-    assert!(clears_mark(
-        stopped().with(|w| w.memory.race.sync_version = Some(Version(1)))
-    ));
+    let asynchronous = |world: World| {
+        world.with(|w| {
+            (w.cluster.sync.is_recovered, w.cluster.sync.version) = (true, Some(Version(1)))
+        })
+    };
+    assert!(clears_mark(asynchronous(World::of("pg1"))));
+    assert_eq!(
+        asynchronous(World::of("pg1").stopped(ControlState::InProduction)).step(),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+    // An earlier race does not count, but the one that has judged the marked key does.
+    let releases = |version| {
+        let world = stopped().with(|w| w.memory.race.sync_version = version);
+        world.step() == Step::Store(StoreStep::ReleaseLeader { optime: None })
+    };
+    assert!(releases(Some(Version(0))));
+    assert!(!releases(stopped().cluster.sync.version));
 }
 
 #[test]
-fn race_recovered_store_waits_for_the_timelines_of_all_members() {
-    let beside = |timeline: Option<u32>, age: Duration| {
+fn race_recovered_store_promotes_only_the_candidate_of_a_failover() {
+    let alone = |mode| {
         recovered(World::unlocked("pg2")).with(|w| {
-            w.cluster.members.retain(|it| it.name.as_str() != "pg1");
-            w.cluster.members[1].data.timeline = timeline.map(Timeline);
-            w.memory.race.unlocked_since = Some(NOW - age);
+            w.cluster.members.retain(|it| it.name.as_str() == "pg2");
+            w.memory.race.unlocked_since = Some(NOW - 2 * TTL);
+            w.global.synchronous_mode = mode;
         })
     };
-    assert!(acquires(&beside(Some(1), TTL)));
-    for (timeline, age) in [(Some(2), TTL), (None, TTL), (Some(1), TTL / 2)] {
-        assert!(!acquires(&beside(timeline, age)));
+    for mode in [
+        primacy_config::SynchronousMode::On,
+        primacy_config::SynchronousMode::Off,
+    ] {
+        assert_eq!(alone(mode).because(Rule::RaceRecoveredStore), Step::Wait);
         assert!(acquires(
-            &beside(timeline, age).with(|w| w.cluster.members.truncate(1))
-        ));
-        assert!(acquires(
-            &beside(timeline, age).with(|w| w.memory.race.is_operator_candidate = true)
+            &alone(mode).with(|w| w.memory.race.is_operator_candidate = true)
         ));
     }
 }
