@@ -45,6 +45,18 @@ pub(crate) fn reason_to_skip_archive(s: &Situation<'_>, cluster: &Cluster) -> Op
     (is_optional && s.memory.start.failed_at.is_some()).then_some("PostgreSQL did not start")
 }
 
+/// Returns why the leader race no longer holds for this standby: its server has restarted since, and now lags too much. A server that
+/// still replays its own WAL wins the next race when it has caught up.
+pub(crate) fn shrunken_wal(s: &Situation<'_>, cluster: &Cluster) -> Option<String> {
+    let (raced, now) = (s.memory.race.position?, s.wal()?.position());
+    let lag =
+        excess_lag(now, cluster, s.global).filter(|_| now < raced && !s.is_being_promoted())?;
+    Some(format!(
+        "I raced with the WAL up to {raced}, and now have it up to {now}: lag {lag} > maximum_lag_on_failover {}",
+        s.global.maximum_lag_on_failover
+    ))
+}
+
 /// Lets another member lead if the promotion of this one has failed repeatedly, or cannot begin.
 pub(crate) fn give_up(
     s: &Situation<'_>,

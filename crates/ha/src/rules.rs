@@ -500,6 +500,12 @@ rules! {
         reason: "If `/sync` has changed, another member led meanwhile and may have acknowledged commits that this one lacks.",
         remedy: "None: the lock is released, and the race is repeated.",
     }
+    LeaderWalShrunk = "leader.wal-shrunk" {
+        condition: "A replica that holds the leader lock is not promoted if it has less WAL than in the leader race, and lags by more \
+                    than `maximum_lag_on_failover`.",
+        reason: "PostgreSQL has restarted since the race, and may no longer be able to replay all that it had received.",
+        remedy: "None: the lock is released, and the race is repeated.",
+    }
     LeaderCheckpoint = "leader.checkpoint" {
         condition: "A new primary writes a checkpoint soon after its promotion.",
         reason: "`pg_rewind` reads the timeline from the control file, which only a checkpoint updates.",

@@ -17,7 +17,7 @@ use crate::lease::fence;
 use crate::reasons::{Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
-use crate::{link, lost_wal, replication, slots, standby_cluster, switchover, watchdog};
+use crate::{link, lost_wal, promotion, replication, slots, standby_cluster, switchover, watchdog};
 
 /// Time between observations during a promotion.
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
@@ -147,6 +147,13 @@ fn promote(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Step {
             return demote(s, DemotionMode::Immediate);
         }
         why.summary("released leader key voluntarily: /sync has changed since the leader race");
+        return Step::Store(StoreStep::ReleaseLeader { optime: None });
+    }
+    if let Some(problem) = promotion::shrunken_wal(s, cluster) {
+        why.record(Rule::LeaderWalShrunk, problem);
+        why.summary(
+            "released leader key voluntarily: PostgreSQL has less WAL than in the leader race",
+        );
         return Step::Store(StoreStep::ReleaseLeader { optime: None });
     }
     if let Some(step) = replication::before_promotion(s, cluster, why) {

@@ -199,3 +199,26 @@ fn members_lead_follow_or_race() {
     let raced = outcome(World::unlocked("pg2").silence());
     assert_eq!(raced, "trying to acquire the leader lock");
 }
+
+#[test]
+fn leader_wal_shrunk_repeats_the_race_only_beyond_the_lag_limit() {
+    let holder = |raced: u64, now: u64| {
+        winner().with(|w| {
+            let at = |lag| Lsn(POSITION.0 - lag);
+            w.memory.race.position = Some(at(raced));
+            let wal = w.server.wal.as_mut().expect("a standby");
+            (wal.receive_lsn, wal.replay_lsn) = (Lsn::ZERO, at(now));
+        })
+    };
+    let (promotes, far) = (Step::StartJob(Job::Promote), 8 << 20);
+    assert_eq!(
+        holder(0, far).because(Rule::LeaderWalShrunk),
+        Step::Store(StoreStep::ReleaseLeader { optime: None })
+    );
+    assert_eq!(holder(0, 1000).step(), promotes);
+    assert_eq!(
+        holder(far, far).step(),
+        promotes,
+        "an operator has chosen it"
+    );
+}

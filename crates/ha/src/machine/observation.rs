@@ -157,6 +157,7 @@ impl Machine {
                 memory.follow.configured = None;
                 memory.promotion.pre_promote_failed_at = None;
                 memory.promotion.attempts = 0;
+                memory.race.position = None;
                 memory.promotion.archive_is_optional = None;
             }
             let wants_sync = self.global.synchronous_mode != SynchronousMode::Off;

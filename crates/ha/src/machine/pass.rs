@@ -447,6 +447,7 @@ impl Machine {
             }
             StoreStep::AcquireLeader { .. } | StoreStep::TakeOver(_) => {
                 self.heartbeat.requested_ttl = self.global.ttl;
+                self.memory.race.position = self.server.wal.as_ref().map(|wal| wal.position());
                 let sync = self.view.as_ref().map(|view| &view.sync);
                 let wanted = self.global.synchronous_mode != SynchronousMode::Off;
                 let judged = sync.filter(|sync| wanted || sync.is_recovered);
