@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_ha::Advice;
 use primacy_model::ProblemKind;
 use serde_json::json;
 
@@ -28,14 +27,14 @@ impl World {
                 faults::reinitialize(self, node, false);
             }
         }
-        let advice = (0..self.nodes.len()).find_map(|node| safe_advice::current(self, node));
-        let Some(advice) = advice else { return };
-        safe_advice::check(self, &advice);
+        let Some(chosen) = safe_advice::check(self) else {
+            return;
+        };
         let is_calm =
             self.active.is_empty() && self.now() >= self.disturbed_at + liveness::allowed(self);
         if let Some(why) = self.reason_to_choose().filter(|_| is_calm) {
             self.excused(Invariant::LeaderInTime, why);
-            self.follow_advice(&advice);
+            self.fail_over(chosen);
         }
     }
 
@@ -67,16 +66,13 @@ impl World {
             && standbys.all(|node| !self.is_intact(node) && has_restarted(node))
     }
 
-    fn follow_advice(&mut self, advice: &Advice) {
-        let name = &advice.choice.candidate;
-        let Some(node) = World::node_of(name) else {
-            return;
-        };
+    fn fail_over(&mut self, node: NodeId) {
+        let name = World::name(node);
         self.trace(
-            |_| format!("the operator follows: {}", advice.text("sim")),
+            |_| format!("the operator chooses {name}"),
             [15, node as u64, 0],
         );
-        if advice.is_tagged {
+        if self.nodes[node].tags.nofailover() {
             self.remove_tags(node);
         }
         let disk = &self.servers[node].disk;

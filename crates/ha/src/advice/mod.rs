@@ -1,7 +1,7 @@
 //! Names the member that an operator should choose while none leads, and what a choice loses.
 //!
 //! Operators follow advice word for word, and the other members are then rewound. So every message that recommends `failover --candidate`
-//! takes the name from here, and the simulator's operator follows it too.
+//! takes the name from [`Advice::candidate`], and the simulator's operator follows it too.
 
 mod problems;
 #[cfg(test)]
@@ -15,6 +15,8 @@ use primacy_config::GlobalConfig;
 use primacy_model::{
     Cluster, Lsn, Member, MemberData, MemberName, Role, State, Timeline, readable_size,
 };
+
+const START_FIRST: &str = "If you can, first start these members, which may have more";
 
 /// The running member that has the most WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,6 +128,14 @@ impl Advice {
         })
     }
 
+    /// Returns the member to recommend, unless another running member may have commits that it lacks. The keys cannot show which of two
+    /// histories is the later one: a leader that had missed promotions creates a timeline with a low number, and may fail before it
+    /// publishes that timeline.
+    pub fn candidate(&self) -> Option<&MemberName> {
+        let choice = &self.choice;
+        (choice.replaying.is_empty() && choice.different.is_empty()).then_some(&choice.candidate)
+    }
+
     /// Returns the sentences for operators. `scope` is the name of the cluster.
     pub fn text(&self, scope: &str) -> String {
         if !self.choice.replaying.is_empty() {
@@ -135,7 +145,6 @@ impl Advice {
                 listed(&self.choice.replaying)
             );
         }
-        let name = &self.choice.candidate;
         let first = match self.is_tagged {
             true => "remove its tag nofailover, reload it, wait until `list` shows that, and ",
             false => "",
@@ -146,6 +155,19 @@ impl Advice {
                 "Wait: PostgreSQL is recovering on {}. Only if it does not start: ",
                 listed(names)
             ),
+        };
+        let Some(name) = self.candidate() else {
+            let start = match self.choice.absent.as_slice() {
+                [] => String::new(),
+                names => format!("{START_FIRST}: {}. ", listed(names)),
+            };
+            return format!(
+                "{wait}No member can be recommended, because each of these may have commits that the others are missing: {}, {}. \
+                 {start}Compare their newest rows, and choose the member whose commits you want to keep. Then run \
+                 `primacy failover {scope}`, which asks for that member",
+                self.choice.candidate,
+                listed(&self.choice.different)
+            );
         };
         format!(
             "{wait}{name} has the most WAL of the running members. {}. To continue with {name}, {first}run \
@@ -236,10 +258,7 @@ impl fmt::Display for Choice {
                 "These members still replay, and may have more",
             ),
             (&self.different, "These members may have other commits"),
-            (
-                &self.absent,
-                "If you can, first start these members, which may have more",
-            ),
+            (&self.absent, START_FIRST),
         ] {
             if !names.is_empty() {
                 write!(f, ". {text}: {}", listed(names))?;

@@ -75,7 +75,12 @@ fn the_advice_is_the_longest_wal_of_the_last_history() {
             ("pg3", 500, "pg2", "pg1"),
         ),
     ] {
-        let it = advice(&world).expect(name).choice;
+        let advice = advice(&world).expect(name);
+        let is_recommended = expected.2.is_empty();
+        assert_eq!(advice.candidate().is_some(), is_recommended, "{name}");
+        let text = advice.text("demo");
+        assert_eq!(text.contains("--candidate"), is_recommended, "{text}");
+        let it = advice.choice;
         let found = (
             it.candidate.as_str(),
             it.missing.expect(name),
@@ -87,6 +92,19 @@ fn the_advice_is_the_longest_wal_of_the_last_history() {
     }
     assert_eq!(advice(&leaderless([None; 3])), None);
     assert_eq!(advice(&World::of("pg2")), None);
+}
+
+/// pg2 has led last, although it had missed the promotion of pg1. Its key equals that of a primary that was replaced long ago.
+#[test]
+fn nobody_is_recommended_while_a_member_may_have_other_commits() {
+    let world = leaderless([Some((2, 2000)), Some((2, 1400)), None])
+        .with(|w| w.cluster.members[1].data.may_have_diverged = true);
+    assert_eq!(
+        advice(&world).unwrap().text("demo"),
+        "No member can be recommended, because each of these may have commits that the others are missing: pg1, pg2. If you can, first \
+         start these members, which may have more: pg3. Compare their newest rows, and choose the member whose commits you want to keep. \
+         Then run `primacy failover demo`, which asks for that member"
+    );
 }
 
 #[test]

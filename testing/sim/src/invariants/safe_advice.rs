@@ -1,23 +1,66 @@
-//! The member that the product advises has every guaranteed commit that a running member has. If it lacks another acknowledged commit of a
-//! running member, the advice names that member.
+//! The member that the product recommends has every acknowledged commit that a running member has. If the product recommends nobody, it
+//! names the members that may have other commits, and one of the named members has all guaranteed commits.
 
 use primacy_ha::Advice;
 use primacy_model::{Cluster, Lsn};
 
 use super::Invariant;
-use crate::history::Branch;
 use crate::world::{NodeId, World};
 
-/// Returns the advice of this member, if the keys that it has read describe the running members as they are now.
-pub(crate) fn current(world: &World, node: NodeId) -> Option<Advice> {
-    let machine = world.machine(node)?;
-    let advice = machine
-        .advice()
-        .filter(|it| world.store.leader.is_none() && it.choice.replaying.is_empty())?;
-    let (view, _) = machine.view()?;
-    (0..world.nodes.len())
-        .all(|node| is_described(world, view, node))
-        .then_some(advice)
+/// Judges the advice while no member leads, and returns the member that an operator would choose with it.
+pub(crate) fn check(world: &mut World) -> Option<NodeId> {
+    let advice = current(world)?;
+    let choice = &advice.choice;
+    let first = World::node_of(&choice.candidate)?;
+    let mut named = vec![first];
+    if advice.candidate().is_some() {
+        world.judged(Invariant::SafeAdvice);
+    } else {
+        let why = "nobody is recommended, so the operator compares the data";
+        world.excused(Invariant::SafeAdvice, why);
+        named.extend(choice.different.iter().filter_map(|it| World::node_of(it)));
+    }
+    let running = || (0..world.nodes.len()).filter(|node| runs(world, *node));
+    let mut unnamed = running().filter(|node| !named.contains(node));
+    let lost = unnamed.find_map(|node| {
+        let mut acknowledged = world.clients.acknowledged.iter();
+        let commit = acknowledged.find_map(|(of, end)| world.given_up(node, first, (*of, *end)));
+        Some((node, commit?))
+    });
+    let guaranteed_loss =
+        |chosen| running().find_map(|node| Some((node, world.first_given_up(node, chosen)?)));
+    let chosen = (named.iter().copied()).find(|it| guaranteed_loss(*it).is_none());
+    let lost = lost.or_else(|| guaranteed_loss(first).filter(|_| chosen.is_none()));
+    if let Some((node, (branch, end))) = lost {
+        let text = format!(
+            "the advice loses what {} has of branch {branch}, acknowledged up to {end:X}: {}; {}",
+            World::name(node),
+            advice.text("sim"),
+            super::liveness::summary(world)
+        );
+        world.violate(Invariant::SafeAdvice, text);
+    }
+    chosen
+}
+
+/// Returns the advice of a member whose keys describe the running members as they are now, unless it tells the operator to wait.
+fn current(world: &mut World) -> Option<Advice> {
+    if world.store.leader.is_some() {
+        return None;
+    }
+    let machines = (0..world.nodes.len()).filter_map(|node| world.machine(node));
+    let mut why = None;
+    for (advice, (view, _)) in machines.filter_map(|it| it.advice().zip(it.view())) {
+        if !advice.choice.replaying.is_empty() {
+            why = Some("the advice is to wait for a standby's replay");
+        } else if (0..world.nodes.len()).all(|node| is_described(world, view, node)) {
+            return Some(advice);
+        } else {
+            why = Some("the member keys are not current");
+        }
+    }
+    world.excused(Invariant::SafeAdvice, why?);
+    None
 }
 
 fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
@@ -35,43 +78,4 @@ fn is_described(world: &World, view: &Cluster, node: NodeId) -> bool {
 
 fn runs(world: &World, node: NodeId) -> bool {
     world.machine(node).is_some() && world.servers[node].answers()
-}
-
-pub(crate) fn check(world: &mut World, advice: &Advice) {
-    world.judged(Invariant::SafeAdvice);
-    let choice = &advice.choice;
-    let Some(candidate) = World::node_of(&choice.candidate) else {
-        return;
-    };
-    let is_named = |node| (choice.different.iter()).any(|name| World::node_of(name) == Some(node));
-    let lost = (0..world.nodes.len())
-        .filter(|node| runs(world, *node))
-        .find_map(|node| {
-            let mut acknowledged = (world.clients.acknowledged.iter()).filter(|_| !is_named(node));
-            let unnamed = acknowledged
-                .find_map(|(branch, end)| world.given_up(node, candidate, (*branch, *end)));
-            Some((node, world.first_given_up(node, candidate).or(unnamed)?))
-        });
-    if let Some((node, (branch, end))) = lost {
-        if is_named(node) && has_left_twin(world, candidate, branch) {
-            let why = "a named member has repeated the number of an earlier timeline";
-            return world.excused(Invariant::SafeAdvice, why);
-        }
-        let text = format!(
-            "the advice loses what {} has of branch {branch}, acknowledged up to {end:X}: {}; {}",
-            World::name(node),
-            advice.text("sim"),
-            super::liveness::summary(world)
-        );
-        world.violate(Invariant::SafeAdvice, text);
-    }
-}
-
-/// Returns whether the member has continued from another timeline with the number of `branch`. Until the primary of `branch` has
-/// published its timeline, the keys show that primary as a diverged member of the past.
-fn has_left_twin(world: &World, node: NodeId, branch: Branch) -> bool {
-    let disk = &world.servers[node].disk;
-    let number = world.history.timeline(branch);
-    let twin = (world.history).on_timeline((disk.branch, disk.flushed), number);
-    twin.is_some_and(|(twin, _)| twin != branch && twin != disk.branch)
 }
