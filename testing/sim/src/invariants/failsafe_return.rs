@@ -91,16 +91,19 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     let verdict = &agent.machine.memory().failsafe.verdict;
     let is_too_late = agent.machine.global().bridges_outages
         && matches!(verdict, Some(FailsafeVerdict::Refused(_)));
+    let (start, now) = (
+        &agent.machine.memory().start,
+        world.nodes[node].moment(world.now()),
+    );
+    let timeout = (start.timeout).unwrap_or(agent.machine.global().primary_start_timeout);
+    let has_start_timed_out = start.since.is_some_and(|it| now.since(it) >= timeout);
     if world.now() > at + ttl {
         return;
     }
     let excuses = [
         (!undisturbed, "another fault, or a new agent"),
         (has_hung, "the server has hung"),
-        (
-            agent.machine.memory().start.since.is_some(),
-            "the server has not completed its start",
-        ),
+        (has_start_timed_out, "the server's start has timed out"),
         (is_too_late, "the bridge has reached its limit"),
         (others || is_deposed, "another member leads"),
     ];

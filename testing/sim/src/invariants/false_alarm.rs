@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use primacy_ha::Machine;
 use primacy_model::Version;
 
 use super::Invariant;
@@ -199,9 +200,9 @@ fn is_reachable(world: &World, seal: &Seal, member: NodeId) -> bool {
     let wait = AFTERMATH + world.seconds("retry_timeout", 10);
     let awaits_store = faults::since(world, seal.at.saturating_sub(wait))
         .any(|(_, what)| matches!(what, What::StoreLosesAnswers(_)));
-    // A failsafe promise keeps a member from sealing.
-    let has_promised =
-        (world.machine(member)).is_some_and(|it| it.memory().failsafe.promise.is_some());
+    // A failsafe promise keeps a member from sealing until it expires.
+    let promised_until = world.machine(member).and_then(Machine::failsafe_until);
+    let has_promised = promised_until.is_some_and(|it| world.nodes[member].moment(seal.at) < it);
     world.request_late_at + NOTICE_TIMEOUT < seal.at
         && !awaits_store
         && !has_promised
