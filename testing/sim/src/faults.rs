@@ -743,7 +743,10 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
             // In synchronous mode, the operator's choice would end the guarantee.
             let sync = world.store.sync.as_ref().filter(|it| it.is_active());
             if begins && sync.is_none() && world.store.leader.is_some() {
-                world.clients.switchover = None;
+                if world.clients.switchover.take().is_some() {
+                    let why = "an operator has forced a failover";
+                    world.excused(Invariant::LosslessSwitchover, why);
+                }
                 world.chosen_at = Some(world.now());
                 world.write_failover(&json!({"member": World::name(node)}).to_string(), None);
             }
@@ -946,6 +949,8 @@ pub(crate) fn reinitialize_diverged(world: &mut World) {
         let failed = |machine: &Machine| machine.memory().divergence.state() == RewindState::Failed;
         let half_rewound = world.servers[node].disk.half_rewound;
         if half_rewound || world.machine(node).is_some_and(failed) {
+            let why = "the operator reinitializes a member whose rewind has failed";
+            world.excused(Invariant::Healed, why);
             reinitialize(world, node, false);
         }
     }

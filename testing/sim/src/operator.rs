@@ -76,7 +76,8 @@ impl World {
             self.remove_tags(node);
         }
         let disk = &self.servers[node].disk;
-        self.guarantee_only(&[(disk.branch, disk.flushed)]);
+        let why = "the operator has forced a failover, and no running member has the commit";
+        self.guarantee_only(&[(disk.branch, disk.flushed)], why);
         self.reverts.unpublished = None;
         self.chosen_at = Some(self.now());
         self.write_failover(&json!({"member": name}).to_string(), None);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::faults::{self, What};
 use crate::history::Branch;
+use crate::invariants::Invariant;
 use crate::postgres::Disk;
 use crate::world::{NodeId, World};
 
@@ -94,17 +95,22 @@ impl World {
             end,
             followers: followers.collect(),
         });
-        self.guarantee_only(&known.into_iter().flatten().collect::<Vec<_>>());
+        let why = "a disk has lost commits before they were published";
+        self.guarantee_only(&known.into_iter().flatten().collect::<Vec<_>>(), why);
     }
 
-    /// Limits the guarantee to the commits in these WALs, each given as a branch and an end.
-    pub(crate) fn guarantee_only(&mut self, wals: &[(Branch, u64)]) {
+    /// Limits the guarantee to the commits in these WALs, each given as a branch and an end. `why` excuses the other commits.
+    pub(crate) fn guarantee_only(&mut self, wals: &[(Branch, u64)], why: &'static str) {
+        let before = self.clients.guaranteed.clone();
         self.clients.guaranteed.retain(|of, end| {
             let reach = |(branch, end): &(Branch, u64)| self.history.reach(*branch, *end, *of);
             let reach = wals.iter().filter_map(reach).max();
             *end = reach.unwrap_or_default().min(*end);
             reach.is_some()
         });
+        if self.clients.guaranteed != before {
+            self.excused(Invariant::NoLostCommit, why);
+        }
     }
 
     /// Returns whether a member has neither streamed nor led since its disk has returned.

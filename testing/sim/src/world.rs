@@ -15,6 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::clients::Clients;
 use crate::faults::{self, Plan, What};
 use crate::history::{Branch, History};
+use crate::invariants::failsafe_return::Returns;
 use crate::invariants::false_alarm::Alarms;
 use crate::invariants::short_outage::Needless;
 use crate::invariants::single_writer::Deposed;
@@ -91,6 +92,7 @@ pub(crate) struct World {
     /// When the network last took up half of the time that a member has to respond about a silent leader.
     pub(crate) request_late_at: Instant,
     pub(crate) alarms: Alarms,
+    pub(crate) returns: Returns,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
     /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
@@ -168,6 +170,7 @@ impl World {
             pulse_late_at: Duration::ZERO,
             request_late_at: Duration::ZERO,
             alarms: Alarms::default(),
+            returns: Returns::new(),
             deposed: None,
             half_taken_over: None,
             taken_over_at: None,
@@ -227,6 +230,10 @@ impl World {
             self.run_until((self.now + POLL_INTERVAL).min(latest));
         }
         self.report.longest_return = self.now - end;
+        if self.reset_at >= Some(end) && self.now > end + invariants::liveness::allowed(self) {
+            let why = "a watchdog device has reset a host";
+            self.excused(Invariant::LeaderInTime, why);
+        }
     }
 
     fn run_until(&mut self, end: Instant) {

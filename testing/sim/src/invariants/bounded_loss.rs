@@ -8,9 +8,11 @@ use crate::world::{NodeId, World};
 
 pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
     let server = &world.servers[node];
-    if world.synchronous_mode() != SynchronousMode::Off || !server.disk.valid || server.is_primary()
-    {
+    if world.synchronous_mode() != SynchronousMode::Off || !server.disk.valid {
         return;
+    }
+    if server.is_primary() {
+        return world.excused(Invariant::BoundedLoss, "a running primary takes the lock");
     }
     let limit = limit(world);
     let disk = &server.disk;
@@ -32,15 +34,14 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
     );
     let twin = of_theirs.is_some_and(|(branch, _)| branch != world.store.status_of)
         || of_mine.is_some_and(|(branch, _)| branch != disk.branch);
-    let reach = match twin && !disk.diverged {
-        true => disk.flushed,
-        false => same,
-    };
-    let lacking = published.saturating_sub(reach);
+    let (lacking, flushed) = (published.saturating_sub(same), disk.flushed);
     if cluster.failover.is_some() {
         return world.excused(Invariant::BoundedLoss, "an operator has requested it");
     }
-    let flushed = disk.flushed;
+    if lacking > limit && twin && !disk.diverged && published.saturating_sub(flushed) <= limit {
+        let why = "another timeline has the same number";
+        return world.excused(Invariant::BoundedLoss, why);
+    }
     world.judged(Invariant::BoundedLoss);
     if lacking > limit {
         let text = format!(

@@ -4,6 +4,7 @@
 //! The check covers one `ttl` after the store's first response, and only if no fault occurs and all agents have run for a `ttl`. A starting
 //! agent makes no promise, and a request that a fault delayed may still fail.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_ha::{Event, FailsafeReply, FailsafeVerdict, Lease, RenewalResult};
@@ -14,9 +15,10 @@ use crate::world::{Instant, NodeId, World};
 /// The outage that a leader must survive if `failsafe_mode` is not set.
 const BRIDGED: Duration = Duration::from_secs(60);
 
-/// When the store responded again to a leader that relied on promises.
-#[derive(Debug, Default)]
-pub(crate) struct Returned(Option<Instant>);
+const DISTURBED: &str = "another fault, or a new agent";
+
+/// For each leader that is being checked: when the store last responded to it while it relied on promises.
+pub(crate) type Returns = BTreeMap<NodeId, Instant>;
 
 /// Tracks whether the store responds to an agent.
 pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
@@ -39,7 +41,7 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     let now = world.nodes[node].moment(world.now());
     let primary = world.servers[node].writable();
     let at = world.now();
-    let Some(agent) = world.nodes[node].agent.as_mut() else {
+    let Some(agent) = world.nodes[node].agent.as_ref() else {
         return;
     };
     let machine = &agent.machine;
@@ -47,18 +49,29 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
     let is_beyond_bridge = machine.global().bridges_outages
         && matches!(machine.lease(), Lease::Held { failing_since: Some(since), .. } if now.since(since) > BRIDGED);
     if !answers || is_beyond_bridge {
-        agent.returned = Returned::default();
+        let why = "a promise or a renewal has failed, or another member is to lead";
+        excuse(world, node, why);
     } else if by_promises && primary && !machine.global().pause && machine.lease().is_held(now) {
         let ttl = machine.global().ttl;
-        agent.returned = Returned(Some(at));
+        world.returns.insert(node, at);
         world.report.returns += 1;
         world.after(ttl, move |world| {
-            let agent = world.nodes[node].agent.as_ref();
-            let is_latest = agent.is_some_and(|agent| agent.returned.0 == Some(at));
-            if is_latest && is_undisturbed(world, at, ttl) {
-                world.judged(Invariant::FailsafeReturn);
+            if world.returns.get(&node) != Some(&at) {
+                return;
             }
+            if !is_undisturbed(world, at, ttl) {
+                return excuse(world, node, DISTURBED);
+            }
+            world.returns.remove(&node);
+            world.judged(Invariant::FailsafeReturn);
         });
+    }
+}
+
+/// Ends the check of this leader, if there is one.
+fn excuse(world: &mut World, node: NodeId, why: &'static str) {
+    if world.returns.remove(&node).is_some() {
+        world.excused(Invariant::FailsafeReturn, why);
     }
 }
 
@@ -68,7 +81,9 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
         return;
     };
     let ttl = agent.machine.global().ttl;
-    let Some(at) = agent.returned.0 else { return };
+    let Some(&at) = world.returns.get(&node) else {
+        return;
+    };
     let undisturbed = is_undisturbed(world, at, ttl);
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
     let others = leader.is_some_and(|leader| leader != node);
@@ -97,18 +112,15 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     );
     let timeout = (start.timeout).unwrap_or(agent.machine.global().primary_start_timeout);
     let has_start_timed_out = start.since.is_some_and(|it| now.since(it) >= timeout);
-    if world.now() > at + ttl {
-        return;
-    }
     let excuses = [
-        (!undisturbed, "another fault, or a new agent"),
+        (!undisturbed, DISTURBED),
         (has_hung, "the server has hung"),
         (has_start_timed_out, "the server's start has timed out"),
         (is_too_late, "the bridge has reached its limit"),
         (others || is_deposed, "another member leads"),
     ];
     if let Some(why) = super::first(excuses) {
-        return world.excused(Invariant::FailsafeReturn, why);
+        return excuse(world, node, why);
     }
     let text = format!(
         "{} lived by promises until the store answered at {at:?}, and is not let lead on: {how}",

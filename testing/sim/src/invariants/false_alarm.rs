@@ -107,7 +107,7 @@ pub(crate) fn seals(world: &mut World, node: NodeId, version: Version) {
 /// A member is about to replace the leader in the store.
 pub(crate) fn taken_over(world: &mut World, candidate: NodeId) {
     let Some(seal) = world.alarms.seals.remove(&candidate) else {
-        return;
+        return world.excused(Invariant::WalIsContact, "no leader key existed at the seal");
     };
     let mut members = (0..world.nodes.len()).filter(|member| *member != seal.leader);
     let is_reachable = members.all(|member| is_reachable(world, &seal, member));
@@ -130,12 +130,16 @@ pub(crate) fn taken_over(world: &mut World, candidate: NodeId) {
             world.violate(Invariant::WalIsContact, text);
         }
     }
-    world.alarms.takeover = Some(Takeover {
+    let earlier = world.alarms.takeover.replace(Takeover {
         candidate,
         seal,
         at: world.now(),
         followers: Vec::new(),
     });
+    if earlier.is_some_and(|it| it.followers.is_empty()) {
+        let why = "the candidate was not promoted";
+        world.excused(Invariant::StandbyCanFollow, why);
+    }
 }
 
 pub(crate) fn became_primary(world: &mut World, node: NodeId) {
@@ -174,6 +178,9 @@ pub(crate) fn flushed(world: &mut World, node: NodeId) {
         let is_reachable = |member| is_reachable(world, &takeover.seal, member);
         if is_reachable(takeover.candidate) && members.all(is_reachable) {
             check_followers(world, takeover);
+        } else {
+            let why = "a member has a fault when a standby flushes more WAL";
+            world.excused(Invariant::StandbyCanFollow, why);
         }
     }
 }

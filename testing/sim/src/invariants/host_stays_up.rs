@@ -9,25 +9,28 @@ use crate::world::{NodeId, World};
 /// The time that a leader needs to stop its server.
 const SHUTDOWN: Duration = Duration::from_secs(3);
 
+const NO_TIME: &str = "the settings leave no time";
+
 pub(crate) fn fault_begins(world: &mut World, what: &What, lasts: Duration) {
     let is_armed = world.nodes.iter().any(|node| node.resets_at.is_some());
-    if is_armed
-        && world.is_single_fault
-        && what.is_store_outage()
-        && lasts > world.seconds("ttl", 30)
-        && has_time(world)
-    {
-        world.judged(Invariant::HostStaysUp);
+    if !is_armed || !what.is_store_outage() {
+        return;
+    }
+    let excuses = [
+        (lasts <= world.seconds("ttl", 30), "the outage is short"),
+        (!world.is_single_fault, "the cluster has not settled"),
+        (!has_time(world), NO_TIME),
+    ];
+    match super::first(excuses) {
+        Some(why) => world.excused(Invariant::HostStaysUp, why),
+        None => world.judged(Invariant::HostStaysUp),
     }
 }
 
 pub(crate) fn reset(world: &mut World, node: NodeId) {
     let since = world.now().saturating_sub(short_outage::SETTLING);
     let is_alone = faults::since(world, since).all(|(_, what)| what.is_store_outage());
-    let excuses = [
-        (!is_alone, "another fault"),
-        (!has_time(world), "the settings leave no time"),
-    ];
+    let excuses = [(!is_alone, "another fault"), (!has_time(world), NO_TIME)];
     if let Some(why) = super::first(excuses) {
         return world.excused(Invariant::HostStaysUp, why);
     }

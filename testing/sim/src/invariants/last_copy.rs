@@ -36,12 +36,20 @@ pub(crate) fn rewound(world: &mut World, node: NodeId, source: NodeId) {
 /// Returns an acknowledged commit that `node` has, and that `source` has written and lost.
 fn unpublished_commit(world: &mut World, node: NodeId, source: NodeId) -> Option<(Branch, u64)> {
     let lost = world.reverts.unpublished.clone()?;
-    let has_evidence = lost.writer == source && world.nodes[source].agents == lost.agent;
     let commit = world
         .given_up(node, source, (lost.branch, lost.end))
-        .filter(|_| has_evidence)?;
-    if !lost.followers.contains(&node) {
-        let why = "the primary lost its disk before it had published the standby's stream";
+        .filter(|_| lost.writer == source)?;
+    let excuses = [
+        (
+            world.nodes[source].agents != lost.agent,
+            "the primary has lost its disk, and its agent has restarted again",
+        ),
+        (
+            !lost.followers.contains(&node),
+            "the primary lost its disk before it had published the standby's stream",
+        ),
+    ];
+    if let Some(why) = super::first(excuses) {
         world.excused(Invariant::LastCopy, why);
         return None;
     }

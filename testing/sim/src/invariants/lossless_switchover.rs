@@ -41,7 +41,11 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
         let disk = &world.servers[node].disk;
         world.history.shared((disk.branch, disk.flushed), last) >= last.1
     };
-    let is_lost = has_commit(stop.leader) && !has_commit(node);
+    let is_lost = !has_commit(node);
+    if is_lost && !has_commit(stop.leader) {
+        let why = "the former leader does not have the last commit either";
+        return world.excused(Invariant::LosslessSwitchover, why);
+    }
     world.judged(Invariant::LosslessSwitchover);
     if is_lost {
         let text = format!(

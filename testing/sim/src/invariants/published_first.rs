@@ -17,7 +17,6 @@ pub(crate) fn check(world: &mut World) {
     if world.synchronous_mode() == primacy_config::SynchronousMode::Off {
         return;
     }
-    world.judged(Invariant::PublishedFirst);
     // A member with an older disk must not take part in an election, which `no_lost_commit` checks.
     let mut behind = std::mem::take(&mut world.reverts.behind);
     // Until it streams again, a commit that it had confirmed before may still be acknowledged.
@@ -25,23 +24,24 @@ pub(crate) fn check(world: &mut World) {
     world.reverts.behind = behind;
     let counts =
         |node: NodeId| world.servers[node].disk.valid && !world.reverts.behind.contains(&node);
-    let lacking: Vec<String> = sync
-        .standbys
-        .iter()
-        .filter(|name| {
-            World::node_of(name).is_some_and(|node| counts(node) && !world.has_promised(node))
-        })
-        .map(|name| {
-            let missing = World::node_of(name).and_then(|node| world.missing_commit(node));
-            let (branch, end) = missing.unwrap_or_default();
-            format!("{name} lacks {end:X} on branch {branch}")
-        })
-        .collect();
-    if lacking.len() > sync.quorum as usize {
+    let standbys = sync.standbys.iter().filter_map(|name| World::node_of(name));
+    let (lacking, exempt): (Vec<_>, Vec<_>) = standbys
+        .filter_map(|node| Some((node, world.missing_commit(node)?)))
+        .partition(|(node, _)| counts(*node));
+    let quorum = sync.quorum as usize;
+    if lacking.len() <= quorum && lacking.len() + exempt.len() > quorum {
+        let why = "a standby has no data, or its disk has returned";
+        return world.excused(Invariant::PublishedFirst, why);
+    }
+    world.judged(Invariant::PublishedFirst);
+    if lacking.len() > quorum {
+        let lacking = lacking.into_iter().map(|(node, (branch, end))| {
+            format!("{} lacks {end:X} on branch {branch}", World::name(node))
+        });
         let text = format!(
             "/sync is {}, but of what was acknowledged {}",
             sync.to_json(),
-            lacking.join(", ")
+            Vec::from_iter(lacking).join(", ")
         );
         world.violate(Invariant::PublishedFirst, text);
     }

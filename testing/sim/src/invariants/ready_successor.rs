@@ -57,11 +57,11 @@ fn check(world: &mut World, candidates: &[NodeId], change: &str) {
         .copied()
         .min_by_key(|it| world.replay_time(*it))
     else {
-        return;
+        return world.excused(Invariant::ReadySuccessor, "the request names the leader");
     };
     let (replay, time) = (&world.servers[best].replay, world.replay_time(best));
     if replay.faults == 0 {
-        return;
+        return world.excused(Invariant::ReadySuccessor, "the successor replays quickly");
     }
     if world.now() < replay.grew_at + NOTICE_TIMEOUT {
         return world.excused(Invariant::ReadySuccessor, "the backlog is new");

@@ -63,29 +63,27 @@ pub(crate) fn received(world: &mut World, node: NodeId, upstream: NodeId) {
 
 /// A member has decided to take over. A wrong suspicion would lose the commits that wait for no standby.
 pub(crate) fn takeover_begins(world: &mut World, node: NodeId) {
-    world.judged(Invariant::LocalCommits);
     let Some(name) = world.plan.local_commits.map(World::name) else {
-        return;
+        return world.judged(Invariant::LocalCommits);
     };
     let view = world.machine(node).and_then(|machine| machine.view());
     let member = view.and_then(|(view, _)| view.member(&name));
-    if member.is_some_and(|member| member.data.receive_lsn.is_some()) {
-        let text = format!(
-            "{} takes over although {name} has synchronous_commit: local",
-            World::name(node)
-        );
-        world.violate(Invariant::LocalCommits, text);
+    if member.is_none_or(|member| member.data.receive_lsn.is_none()) {
+        let why = "the member with that setting is no running standby";
+        return world.excused(Invariant::LocalCommits, why);
     }
+    let text = format!(
+        "{} takes over although {name} has synchronous_commit: local",
+        World::name(node)
+    );
+    world.violate(Invariant::LocalCommits, text);
 }
 
 /// A member is about to replace the leader in the store.
 pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
-    world.judged(Invariant::JustifiedTakeover);
     let now = world.now();
     let config = world.store.config.as_ref();
-    // Without a transaction, a pause may begin between the last read and the writes.
-    let paused = !world.plan.two_writes
-        && config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
+    let paused = config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
     let again = world.taken_over_at.is_some_and(|at| now < at + ttl);
     let calm = match world.active[..] {
         [(_, _, What::CutFromOne(_))] => {
@@ -98,15 +96,26 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
     // An agent may end long after the request, if its server is slow to stop.
     let leader = world.store.leader.as_ref();
     let agent = leader.and_then(|it| world.nodes[it.value].agent.as_ref());
-    let calm = calm && agent.is_some_and(|it| it.since + AFTERMATH <= now);
-    let why = match (paused, again, calm) {
-        (true, ..) => "in a pause",
-        (_, true, _) => "less than ttl after another takeover",
-        (.., true) => "although other members have contact with it",
-        _ => {
-            world.taken_over_at = Some(now);
-            return;
-        }
+    let has_run = agent.is_some_and(|it| it.since + AFTERMATH <= now);
+    let violations = [
+        // Without a transaction, a pause may begin between the last read and the writes.
+        (paused && !world.plan.two_writes, "in a pause"),
+        (again, "less than ttl after another takeover"),
+        (
+            calm && has_run,
+            "although other members have contact with it",
+        ),
+    ];
+    let excuses = [
+        (paused, "a pause, in a store without transactions"),
+        (calm, "the leader's agent has just ended"),
+    ];
+    world.taken_over_at = Some(now);
+    let Some(why) = super::first(violations) else {
+        return match super::first(excuses) {
+            Some(why) => world.excused(Invariant::JustifiedTakeover, why),
+            None => world.judged(Invariant::JustifiedTakeover),
+        };
     };
     let text = format!("{} takes over from the leader {why}", World::name(node));
     world.violate(Invariant::JustifiedTakeover, text);

@@ -64,8 +64,11 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
         0 => OUTAGE_MAX,
         _ => RAISED_OUTAGE_MAX,
     };
-    if !is_lost || lasts <= limit || world.synchronous_mode() == SynchronousMode::Off {
+    if !is_lost || world.synchronous_mode() == SynchronousMode::Off {
         return;
+    }
+    if lasts <= limit {
+        return world.excused(Invariant::ShortOutage, "the host returns within the limit");
     }
     if let Some(why) = excuse(world) {
         return world.excused(Invariant::ShortOutage, why);

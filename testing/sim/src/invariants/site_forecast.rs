@@ -47,12 +47,12 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
         return world.excused(Invariant::SiteForecast, why);
     }
     let Some(global) = world.machine(nodes[0]).map(|it| it.global().clone()) else {
-        return;
+        return world.excused(Invariant::SiteForecast, "an agent is down");
     };
     let reports = (0..world.nodes.len()).map(|it| (World::name(it).into(), world.peer_report(it)));
     let losses = SiteLoss::all(&cluster, &global, &reports.collect(), &BTreeSet::new());
     let Some(SiteLoss { survival, .. }) = losses.into_iter().find(|it| it.site == site) else {
-        return;
+        return world.excused(Invariant::SiteForecast, "there is no forecast for the site");
     };
     // A true forecast is not enough: these settings exist to prevent this one. Tags may leave no remote standby.
     let wants_remote = matches!(
@@ -91,7 +91,7 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
         }
     };
     if lasts <= limit {
-        return;
+        return world.excused(Invariant::SiteForecast, "the site returns within the limit");
     }
     let (lost_at, site, nodes) = (world.now(), site.to_owned(), nodes.to_vec());
     world.quick_promotions_until = lost_at + fast;

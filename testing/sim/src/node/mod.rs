@@ -23,7 +23,6 @@ use serde_json::{Map, Value};
 use crate::failsafe::Answered;
 use crate::faults::Plan;
 use crate::invariants::explained::Leaderless;
-use crate::invariants::failsafe_return::Returned;
 use crate::pulse::PulseClient;
 use crate::seal::SealAnswered;
 use crate::world::{Happening, Instant, NodeId, World};
@@ -112,7 +111,6 @@ pub(crate) struct Agent {
     pub(crate) machine: Machine,
     /// State of the invariant checks.
     pub(crate) leaderless: Leaderless,
-    pub(crate) returned: Returned,
     tick_at: Option<Instant>,
     leases: Arc<Leases<keys::SimulatedKeys>>,
     tasks: Vec<tasks::Task>,

@@ -14,7 +14,6 @@ use primacy_model::{Cluster, Observation, Process};
 use super::keys::SimulatedKeys;
 use super::{Agent, AgentTask};
 use crate::invariants::explained::Leaderless;
-use crate::invariants::failsafe_return::Returned;
 use crate::invariants::{Invariant, explained, failsafe_return};
 use crate::pulse::PulseClient;
 use crate::world::{NodeId, World};
@@ -42,7 +41,6 @@ impl World {
             task,
             machine,
             leaderless: Leaderless::default(),
-            returned: Returned::default(),
             tick_at: None,
             leases: Leases::new(SimulatedKeys::new(task, self.plan.two_writes)).into(),
             tasks: Vec::new(),

@@ -124,12 +124,12 @@ impl World {
         let same_number = mine.major() == theirs.major()
             && self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
         // Only an agent that knows the leader can prevent this. Without one, PostgreSQL receives incompatible records and reports errors.
-        if reached
-            && !fits
-            && same_number
-            && mine.flushed <= theirs.flushed
-            && self.is_attended(node, upstream)
-        {
+        if reached && !fits && same_number && mine.flushed <= theirs.flushed {
+            if !self.is_attended(node, upstream) {
+                let why = "no agent can keep the standby from a timeline with the same number";
+                self.excused(Invariant::UsableData, why);
+                return self.connect_later(node, connection);
+            }
             if self.reverts.repeats_timeline == Some(upstream) {
                 let why = "the leader has created its timeline again after its disk had returned";
                 self.excused(Invariant::UsableData, why);
