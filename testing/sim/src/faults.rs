@@ -363,7 +363,8 @@ impl Plan {
         if plan.theme.is_none() && start_timeout == 300 && rng.random_bool(0.7) {
             plan.dynamic.shift_remove("primary_start_timeout");
         }
-        if rng.random_bool(0.3) && !other_site::is_linked(&plan) {
+        let is_quiet = plan.theme.as_deref().is_some_and(themes::is_quiet);
+        if rng.random_bool(0.3) && !other_site::is_linked(&plan) && !is_quiet {
             sites::add(&mut plan, &mut rng);
         }
         plan

@@ -36,5 +36,5 @@ pub use modelled::{ClientAnswer, ModelledServers};
 pub use postgres::Level;
 pub use report::Report;
 pub use sites::site_plans;
-pub use themes::{UPGRADE_SEEDS, UPGRADE_THEME, theme_names};
+pub use themes::{QUIET_SEEDS, UPGRADE_SEEDS, lowest_seed, theme_names};
 pub use world::{Outcome, run};

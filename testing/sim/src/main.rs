@@ -12,7 +12,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 use primacy_ha::Rule;
 use primacy_sim::{
-    Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, Violation, minimise, run, theme_names,
+    Invariant, Plan, QUIET_SEEDS, Report, Violation, lowest_seed, minimise, run, theme_names,
 };
 
 /// With the system's allocator, a third of the time is spent in malloc.
@@ -85,9 +85,10 @@ fn main() -> Result<ExitCode> {
             failures,
             theme,
         } => {
-            let mut seed = seed.unwrap_or_else(|| rand::random::<u32>().into());
-            if theme.as_deref() == Some(UPGRADE_THEME) && seed < UPGRADE_SEEDS {
-                seed += UPGRADE_SEEDS;
+            let mut seed = seed.unwrap_or_else(|| QUIET_SEEDS + u64::from(rand::random::<u32>()));
+            let lowest = theme.as_deref().map_or(0, lowest_seed);
+            if seed < lowest {
+                seed += lowest;
             }
             let draw = |seed| {
                 Some(Plan::draw(seed, hours(length)))

@@ -26,10 +26,19 @@ const LAYOUTS: [&str; 12] = [
     "aab", "abc", "aaab", "aabb", "aabc", "abcd", "aaaab", "aaabb", "aaabc", "aabbc", "aabcd",
     "abcde",
 ];
-const LOSSES: [What; 3] = [What::KillNode, What::Isolate, What::SuspendNode];
+pub(crate) const LOSSES: [What; 3] = [What::KillNode, What::Isolate, What::SuspendNode];
 
 pub(crate) fn name(letter: char) -> Option<String> {
     (letter != '-').then(|| letter.into())
+}
+
+/// Gives a plan the members and sites of one layout.
+pub(crate) fn divide(plan: &mut Plan, rng: &mut ChaCha8Rng) {
+    plan.sites = LAYOUTS[rng.random_range(0..LAYOUTS.len())].into();
+    plan.nodes = plan.sites.len();
+    plan.tags = None;
+    plan.dynamic
+        .insert(SETTING.into(), json!(MODES.choose(rng)));
 }
 
 /// Adds sites to a plan, and faults that lose or change them.

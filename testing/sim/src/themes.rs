@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::faults::{Fault, Plan, Target, What, draw_fault, whole_millis};
 use crate::invariants::short_outage::SETTLING;
+use crate::sites::{self, LOSSES};
 
 /// The share of independent faults that a seed with a theme keeps.
 const KEPT: f64 = 0.1;
@@ -303,7 +304,7 @@ const THEMES: &[Theme] = &[
 ];
 
 /// The theme of all seeds from [`UPGRADE_SEEDS`] on, and of no other.
-pub const UPGRADE_THEME: &str = "major-upgrade";
+pub(crate) const UPGRADE_THEME: &str = "major-upgrade";
 pub const UPGRADE_SEEDS: u64 = 1_000_000_000_000;
 
 const UPGRADE: Theme = Theme {
@@ -313,15 +314,75 @@ const UPGRADE: Theme = Theme {
     storm: major_upgrade,
 };
 
+/// The first of the seeds that can be quiet. They end at [`UPGRADE_SEEDS`].
+pub const QUIET_SEEDS: u64 = 10_000_000_000;
+/// The number of consecutive seeds among which each quiet theme occurs once.
+const QUIET_PERIOD: u64 = 20;
+
+/// The themes without other faults. Their invariants apply only to a cluster that has recovered from all earlier faults, which is rare in
+/// the other seeds.
+const QUIET_THEMES: &[Theme] = &[
+    Theme {
+        name: "quiet-host",
+        weight: 0,
+        prepare: |plan, rng| {
+            let mode = [json!(true), json!("quorum")][rng.random_range(0..2)].clone();
+            set(plan, "synchronous_mode", mode);
+            set(plan, "synchronous_mode_strict", json!(false));
+            if rng.random_bool(0.25) {
+                set(plan, "leader_ttl", json!(4));
+            }
+            plan.tags = None;
+        },
+        storm: quiet_host,
+    },
+    Theme {
+        name: "quiet-site",
+        weight: 0,
+        prepare: sites::divide,
+        storm: quiet_site,
+    },
+    Theme {
+        name: "quiet-replay",
+        weight: 0,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.8) {
+                synchronous(plan, rng);
+            }
+        },
+        storm: quiet_replay,
+    },
+];
+
 /// Returns the names of all themes.
 pub fn theme_names() -> impl Iterator<Item = &'static str> {
-    THEMES.iter().map(|theme| theme.name).chain([UPGRADE_THEME])
+    let themes = THEMES.iter().chain(QUIET_THEMES).chain([&UPGRADE]);
+    themes.map(|theme| theme.name)
+}
+
+/// Returns the lowest seed that can have this theme.
+pub fn lowest_seed(theme: &str) -> u64 {
+    match theme {
+        UPGRADE_THEME => UPGRADE_SEEDS,
+        _ if is_quiet(theme) => QUIET_SEEDS,
+        _ => 0,
+    }
+}
+
+pub(crate) fn is_quiet(theme: &str) -> bool {
+    QUIET_THEMES.iter().any(|it| it.name == theme)
 }
 
 /// Gives every second plan a theme.
 pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     let theme = if plan.seed >= UPGRADE_SEEDS {
         &UPGRADE
+    } else if plan.seed >= QUIET_SEEDS
+        && let Some(theme) = QUIET_THEMES.get((plan.seed % QUIET_PERIOD) as usize)
+    {
+        plan.faults.clear();
+        plan.local_commits = None;
+        theme
     } else if rng.random_bool(0.5) {
         return;
     } else {
@@ -334,7 +395,7 @@ pub(crate) fn direct(plan: &mut Plan, rng: &mut ChaCha8Rng) {
     let ttl = plan.dynamic.get("ttl").and_then(Value::as_f64);
     let ttl = ttl.unwrap_or(30.0);
     let is_synchronous = plan.dynamic["synchronous_mode"] != false;
-    let ends_alarms = is_synchronous && rng.random_bool(0.8);
+    let ends_alarms = is_synchronous && (is_quiet(theme.name) || rng.random_bool(0.8));
     let mut silence_timeouts = [1.001, 1.0].into_iter().cycle();
     let mut begin = 60.0;
     while whole_millis(begin) < plan.length {
@@ -915,6 +976,41 @@ fn one_host_lost(storm: &mut Storm<'_>) {
     ]);
     let lasts = storm.between(10.0, 40.0);
     storm.add(SETTLING.as_secs_f64(), lasts, target, what);
+}
+
+/// A settled cluster loses one host.
+fn quiet_host(storm: &mut Storm<'_>) {
+    let other = storm.other();
+    let (target, what) = (
+        storm.one_of(&[Target::Leader, other]),
+        storm.one_of(&LOSSES),
+    );
+    let lasts = storm.between(10.0, 40.0);
+    storm.add(SETTLING.as_secs_f64(), lasts, target, what);
+}
+
+/// A settled cluster loses one site for longer than any forecast.
+fn quiet_site(storm: &mut Storm<'_>) {
+    let site = Target::SiteOf(storm.rng.random_range(0..storm.nodes));
+    let (lasts, what) = (storm.ttl + storm.between(25.0, 40.0), storm.one_of(&LOSSES));
+    storm.add(SETTLING.as_secs_f64(), lasts, site, what);
+}
+
+/// The leader is lost or asked to switch over, at a time when the agents know the replay lag of all standbys.
+fn quiet_replay(storm: &mut Storm<'_>) {
+    for node in 0..storm.nodes {
+        storm.add(0.0, 120.0, Target::Node(node), What::SlowReplay);
+    }
+    let megabytes = storm.rng.random_range(1..60);
+    storm.add(1.0, 0.0, Target::Leader, What::BulkWrite(megabytes));
+    let what = storm.one_of(&[
+        What::Isolate,
+        What::KillNode,
+        What::ScheduledSwitchover,
+        What::Switchover { candidate: None },
+    ]);
+    let (at, lasts) = (storm.between(12.0, 40.0), storm.between(10.0, 40.0));
+    storm.add(at, lasts, Target::Leader, what);
 }
 
 /// The leader is silent for a few seconds. Some standbys are behind, and something happens in the middle of their takeover.

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use primacy_sim::{
-    Invariant, Plan, Report, UPGRADE_SEEDS, UPGRADE_THEME, run, site_plans, theme_names,
+    Invariant, Plan, QUIET_SEEDS, Report, UPGRADE_SEEDS, lowest_seed, run, site_plans, theme_names,
 };
 
 const HOURS: Duration = Duration::from_secs(2 * 3600);
@@ -60,10 +60,9 @@ fn seeds_hold(seeds: BTreeSet<u64>, duration: Duration) -> Report {
 }
 
 fn first_seed_of_each_theme(duration: Duration) -> BTreeSet<u64> {
-    let first = |theme| match theme {
-        UPGRADE_THEME => Some(UPGRADE_SEEDS + 1),
-        _ => (1..UPGRADE_SEEDS)
-            .find(|seed| Plan::draw(*seed, duration).theme.as_deref() == Some(theme)),
+    let first = |theme| {
+        (lowest_seed(theme) + 1..)
+            .find(|seed| Plan::draw(*seed, duration).theme.as_deref() == Some(theme))
     };
     theme_names().filter_map(first).collect()
 }
@@ -73,22 +72,23 @@ fn a_seed_of_each_theme() {
     seeds_hold(first_seed_of_each_theme(HOURS / 4), HOURS / 4);
 }
 
-/// The first hundred seeds, three with major upgrades, and the first seed of each theme.
+/// The first hundred seeds, three with major upgrades, three of each quiet theme, and the first seed of each theme.
 #[test]
 #[ignore = "make sim-seeds"]
 fn fixed_seeds() {
     let mut seeds = first_seed_of_each_theme(HOURS);
     seeds.extend((1..=100).chain(UPGRADE_SEEDS + 1..=UPGRADE_SEEDS + 3));
+    let is_quiet = |seed: &u64| {
+        let theme = Plan::draw(*seed, HOURS).theme;
+        theme.is_some_and(|it| lowest_seed(&it) == QUIET_SEEDS)
+    };
+    seeds.extend((QUIET_SEEDS + 1..).filter(is_quiet).take(9));
     let sum = seeds_hold(seeds, HOURS);
     for phase in ["finished", "aborted", "reverted"] {
         assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
     }
     println!("{sum}");
-    // The layouts have tests of their own.
-    for invariant in Invariant::ALL
-        .iter()
-        .filter(|it| **it != Invariant::SiteForecast)
-    {
+    for invariant in Invariant::ALL {
         assert!(
             sum.judged.contains_key(invariant),
             "no seed has judged {invariant}"
