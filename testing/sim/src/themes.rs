@@ -317,7 +317,7 @@ const UPGRADE: Theme = Theme {
 /// The first of the seeds that can be quiet. They end at [`UPGRADE_SEEDS`].
 pub const QUIET_SEEDS: u64 = 10_000_000_000;
 /// The number of consecutive seeds among which each quiet theme occurs once.
-const QUIET_PERIOD: u64 = 20;
+const QUIET_PERIOD: u64 = 25;
 
 /// The themes without other faults. Their invariants apply only to a cluster that has recovered from all earlier faults, which is rare in
 /// the other seeds.
@@ -351,6 +351,12 @@ const QUIET_THEMES: &[Theme] = &[
             }
         },
         storm: quiet_replay,
+    },
+    Theme {
+        name: "quiet-store",
+        weight: 0,
+        prepare: |plan, rng| plan.watchdog_margin = Some([5, 1][rng.random_range(0..2)]),
+        storm: watchdog_without_store,
     },
 ];
 

@@ -82,7 +82,7 @@ fn fixed_seeds() {
         let theme = Plan::draw(*seed, HOURS).theme;
         theme.is_some_and(|it| lowest_seed(&it) == QUIET_SEEDS)
     };
-    seeds.extend((QUIET_SEEDS + 1..).filter(is_quiet).take(9));
+    seeds.extend((QUIET_SEEDS + 1..).filter(is_quiet).take(12));
     let sum = seeds_hold(seeds, HOURS);
     for phase in ["finished", "aborted", "reverted"] {
         assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
