@@ -4,6 +4,7 @@
 //! The machine and `decide` are production code. Everything else is a model: PostgreSQL in `postgres`, the store in `store`, and the
 //! agent's shell in `node` and `jobs`. The `invariants` are checked after each relevant event.
 
+mod ceilings;
 mod clients;
 mod failsafe;
 mod faults;
@@ -29,6 +30,7 @@ mod themes;
 mod upgrade;
 mod world;
 
+pub use ceilings::Shares;
 pub use faults::{Fault, Plan, Target, What};
 pub use invariants::{Invariant, Violation};
 pub use minimise::minimise;

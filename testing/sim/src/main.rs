@@ -11,18 +11,14 @@ use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, Subcommand};
 use primacy_ha::Rule;
-use primacy_sim::{
-    Invariant, Plan, QUIET_SEEDS, Report, Violation, lowest_seed, minimise, run, theme_names,
-};
+use primacy_sim::{Plan, QUIET_SEEDS, Report, Violation, lowest_seed, minimise, run, theme_names};
 
 /// With the system's allocator, a third of the time is spent in malloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// These invariants concern a rewind and an entry of the journal, and no rule prevents their rare violations: see simulator.md.
-const RARELY_VIOLATED: [Invariant; 2] = [Invariant::StandbyCanFollow, Invariant::Explained];
-/// The seeds for which a run permits one such violation. One in about 2,000 has one.
-const SEEDS_PER_VIOLATION: u64 = 1000;
+/// The hours of faults in a seed. The ceilings were measured with this length.
+const LENGTH: f64 = 2.0;
 
 /// Run the high-availability machine in a simulated world
 #[derive(Debug, Parser)]
@@ -42,7 +38,7 @@ enum Command {
         #[arg(long, default_value_t = 1000.0)]
         hours: f64,
         /// Hours of faults per seed
-        #[arg(long, default_value_t = 2.0)]
+        #[arg(long, default_value_t = LENGTH)]
         length: f64,
         /// Threads; all cores if absent
         #[arg(long)]
@@ -59,7 +55,7 @@ enum Command {
         /// A seed or a file
         what: String,
         /// Hours of faults, for a seed
-        #[arg(long, default_value_t = 2.0)]
+        #[arg(long, default_value_t = LENGTH)]
         length: f64,
         /// Print every event
         #[arg(long)]
@@ -70,7 +66,7 @@ enum Command {
         /// A seed or a file
         what: String,
         /// Hours of faults, for a seed
-        #[arg(long, default_value_t = 2.0)]
+        #[arg(long, default_value_t = LENGTH)]
         length: f64,
     },
 }
@@ -95,7 +91,9 @@ fn main() -> Result<ExitCode> {
                     .filter(|plan| theme.is_none() || plan.theme == theme)
             };
             println!("seeds from {seed} on, {length} hours of faults each");
-            Ok(run_many(seed, total, draw, jobs, failures))
+            // Another length, or a theme alone, has other shares of excused cases.
+            let has_ceilings = length == LENGTH && (theme.is_none() || lowest == QUIET_SEEDS);
+            Ok(run_many(seed, total, draw, jobs, failures, has_ceilings))
         }
         Command::Replay {
             what,
@@ -158,12 +156,13 @@ fn run_many(
     draw: impl Fn(u64) -> Option<Plan> + Sync,
     jobs: Option<usize>,
     failures: usize,
+    has_ceilings: bool,
 ) -> ExitCode {
     let jobs = jobs
         .or_else(|| std::thread::available_parallelism().ok().map(usize::from))
         .unwrap_or(1);
     let begin = Instant::now();
-    let (next, runs) = (AtomicU64::new(first), AtomicU64::new(0));
+    let next = AtomicU64::new(first);
     let sum = Mutex::new((Report::default(), Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..jobs {
@@ -172,7 +171,6 @@ fn run_many(
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     let Some(plan) = draw(seed) else { continue };
                     let outcome = run(plan, false);
-                    runs.fetch_add(1, Ordering::Relaxed);
                     let mut sum = sum.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
                     sum.0.add(&outcome.report);
                     if let Some(violation) = outcome.violation {
@@ -180,7 +178,7 @@ fn run_many(
                             "seed {seed}: {} at {:?}: {}",
                             violation.invariant, violation.at, violation.text
                         );
-                        sum.1.push((seed, violation.invariant));
+                        sum.1.push(seed);
                     }
                     if sum.0.simulated >= hours(total) || sum.1.len() >= failures {
                         return;
@@ -198,15 +196,22 @@ fn run_many(
     let unused: Vec<&str> = unused.map(|rule| rule.id()).collect();
     println!("rules that were never applied: {}", unused.join(", "));
     let elapsed = begin.elapsed();
-    let is_rare = failed.len() as u64 * SEEDS_PER_VIOLATION <= runs.into_inner();
-    let failed = (failed.into_iter()).filter(|(_, it)| !(is_rare && RARELY_VIOLATED.contains(it)));
-    let failed = Vec::from_iter(failed.map(|(seed, _)| seed));
+    let mut exceeded = report.shares.exceeded();
+    exceeded.retain(|_| has_ceilings);
+    // The release gate repeats only the failed seeds if they end the line, which would not show a ceiling again.
+    let ceilings = match exceeded.is_empty() {
+        true => String::new(),
+        false => format!(
+            "; FAILED with too many excused cases: {}",
+            exceeded.join("; ")
+        ),
+    };
     println!(
-        "{:.0} cluster-hours per second, {elapsed:.0?} in all; {} seeds failed: {failed:?}",
+        "{:.0} cluster-hours per second, {elapsed:.0?} in all; {} seeds failed: {failed:?}{ceilings}",
         report.simulated.as_secs_f64() / 3600.0 / elapsed.as_secs_f64(),
         failed.len()
     );
-    if failed.is_empty() {
+    if failed.is_empty() && exceeded.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

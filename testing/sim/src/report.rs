@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use primacy_ha::{JournalEntry, Rule};
 
+use crate::ceilings::Shares;
 use crate::invariants::Invariant;
 
 #[derive(Clone, Debug, Default)]
@@ -34,6 +35,8 @@ pub struct Report {
     pub judged: BTreeMap<Invariant, u64>,
     /// How often each invariant did not apply, by reason.
     pub excused: BTreeMap<(Invariant, &'static str), u64>,
+    /// The shares of excused cases, which have ceilings.
+    pub shares: Shares,
     /// How often a major upgrade reached each phase.
     pub upgrades: BTreeMap<&'static str, u64>,
     /// Faults by kind.
@@ -71,6 +74,7 @@ impl Report {
         self.fenced += other.fenced;
         add_counts(&mut self.judged, &other.judged);
         add_counts(&mut self.excused, &other.excused);
+        self.shares.add(&other.shares);
         add_counts(&mut self.upgrades, &other.upgrades);
         add_counts(&mut self.faults, &other.faults);
         add_counts(&mut self.rules, &other.rules);
@@ -107,6 +111,7 @@ impl fmt::Display for Report {
                 writeln!(f, "  {count:>8} {invariant}: excused, {why}")?;
             }
         }
+        write!(f, "excused shares, and their ceilings:\n{}", self.shares)?;
         for (phase, count) in &self.upgrades {
             writeln!(f, "upgrades that were {phase}: {count}")?;
         }

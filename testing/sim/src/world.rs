@@ -12,6 +12,7 @@ use primacy_model::Version;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use crate::ceilings::Shares;
 use crate::clients::Clients;
 use crate::faults::{self, Plan, What};
 use crate::history::{Branch, History};
@@ -134,6 +135,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub fn run(plan: Plan, trace: bool) -> Outcome {
     let mut world = World::new(plan, trace);
     world.run();
+    world.report.shares = Shares::of(&world.plan, &world.report);
     Outcome {
         violation: world.violation,
         report: world.report,

@@ -88,6 +88,7 @@ fn fixed_seeds() {
         assert!(sum.upgrades.contains_key(phase), "no upgrade was {phase}");
     }
     println!("{sum}");
+    assert_eq!(sum.shares.exceeded(), [""; 0], "too many excused cases");
     for invariant in Invariant::ALL {
         assert!(
             sum.judged.contains_key(invariant),

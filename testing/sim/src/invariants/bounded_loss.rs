@@ -3,7 +3,7 @@
 
 use primacy_config::SynchronousMode;
 
-use super::Invariant;
+use super::{Invariant, rare};
 use crate::world::{NodeId, World};
 
 pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
@@ -39,8 +39,7 @@ pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
         return world.excused(Invariant::BoundedLoss, "an operator has requested it");
     }
     if lacking > limit && twin && !disk.diverged && published.saturating_sub(flushed) <= limit {
-        let why = "another timeline has the same number";
-        return world.excused(Invariant::BoundedLoss, why);
+        return world.excused_as(rare::TWIN_IN_RACE);
     }
     world.judged(Invariant::BoundedLoss);
     if lacking > limit {

@@ -3,8 +3,9 @@
 
 use primacy_ha::{Event, JournalEntry};
 
-use super::Invariant;
-use crate::world::{NodeId, World};
+use super::{Invariant, rare};
+use crate::faults::{self, What};
+use crate::world::{Instant, NodeId, World};
 
 /// Maximum consecutive views without a leader before an agent must have recorded why it does nothing. One usually suffices, but the agent
 /// may first have to ask the other members.
@@ -14,7 +15,10 @@ const MAX_PASSES: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless {
     passes: u32,
-    seen: bool,
+    /// When the agent first saw that no member leads.
+    since: Option<Instant>,
+    /// The agent has tried to remove the request in `/failover`.
+    has_cleared_request: bool,
     is_explained: bool,
 }
 
@@ -28,6 +32,10 @@ impl Leaderless {
     pub(crate) fn races(&mut self) {
         self.is_explained = true;
     }
+
+    pub(crate) fn clears_request(&mut self) {
+        self.has_cleared_request = true;
+    }
 }
 
 pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
@@ -40,7 +48,7 @@ pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
     let mut reasons = entry.reasons.iter();
     let has_reason = reasons.any(|reason| !reason.text.is_empty());
     if let Some(agent) = world.nodes[node].agent.as_mut()
-        && agent.leaderless.seen
+        && agent.leaderless.since.is_some()
     {
         agent.leaderless.is_explained |= has_reason;
     }
@@ -48,6 +56,7 @@ pub(crate) fn journaled(world: &mut World, node: NodeId, entry: &JournalEntry) {
 
 /// Checks the invariant when an agent receives a cluster view, before it decides.
 pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
+    let now = world.now();
     let promised = world.failsafe_is_active(node);
     let server = &world.servers[node];
     let replica = server.answers() && !server.is_primary();
@@ -63,10 +72,12 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
             *leaderless = Leaderless::default();
             return;
         }
-        Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) => leaderless.seen = true,
+        Event::ClusterRead(Ok(_)) | Event::ClusterFollowed(_) => {
+            leaderless.since.get_or_insert(now);
+        }
         // A failed read also invalidates the earlier views.
         Event::ClusterRead(Err(_)) => return leaderless.interrupted(),
-        Event::ClusterUnchanged if leaderless.seen => {}
+        Event::ClusterUnchanged if leaderless.since.is_some() => {}
         _ => return,
     }
     // A member with a failsafe promise treats that leader as the cluster's. Its pending decision is stale, but a recorded reason still
@@ -83,6 +94,18 @@ pub(crate) fn heard(world: &mut World, node: NodeId, event: &Event) {
             leaderless.passes - 1,
             agent.machine.outcome()
         );
+        leaderless.interrupted();
+        let (since, has_cleared_request) = (
+            leaderless.since.unwrap_or(now),
+            leaderless.has_cleared_request,
+        );
+        let has_had = |fault: What| faults::since(world, since).any(|(_, what)| *what == fault);
+        if has_cleared_request && has_had(What::StoreFull) {
+            return world.excused_as(rare::REQUEST_IN_FULL_STORE);
+        }
+        if has_had(What::StoreSlow) {
+            return world.excused_as(rare::NO_DECISION_IN_SLOW_STORE);
+        }
         world.violate(Invariant::Explained, text);
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use primacy_ha::Machine;
 use primacy_model::Version;
 
-use super::Invariant;
 use super::sealed::AFTERMATH;
+use super::{Invariant, rare};
 use crate::faults::{self, What};
 use crate::world::{Instant, NodeId, World};
 
@@ -49,6 +49,8 @@ struct Seal {
     standbys: Vec<NodeId>,
     /// The members at which its WAL flowed.
     receivers: Vec<NodeId>,
+    /// Whether `/failsafe` omitted one of the `standbys`. Such a member refuses to seal.
+    omits_standby: bool,
 }
 
 #[derive(Debug)]
@@ -94,11 +96,15 @@ pub(crate) fn seals(world: &mut World, node: NodeId, version: Version) {
     };
     let members = 0..world.nodes.len();
     let others = members.clone().filter(|member| *member != node);
+    let standbys = Vec::from_iter(others.filter(|it| streams(it) || has_sealed(it)));
+    let failsafe = &world.store.failsafe;
+    let is_listed = |member: &NodeId| failsafe.contains_key(World::name(*member).as_str());
     let seal = Seal {
         version,
         at,
         leader,
-        standbys: others.filter(|it| streams(it) || has_sealed(it)).collect(),
+        omits_standby: !failsafe.is_empty() && !standbys.iter().all(is_listed),
+        standbys,
         receivers: members.filter(streams).filter(flows).collect(),
     };
     world.alarms.seals.insert(node, seal);
@@ -191,6 +197,9 @@ fn check_followers(world: &mut World, mut takeover: Takeover) {
         .followers
         .retain(|member| world.is_part_of(*member, candidate));
     if takeover.followers.is_empty() {
+        if takeover.seal.omits_standby {
+            return world.excused_as(rare::OUTSIDE_FAILSAFE);
+        }
         let text = format!(
             "{} has taken over, and all standbys have WAL that it lacks; {}",
             World::name(candidate),

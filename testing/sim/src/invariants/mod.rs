@@ -11,6 +11,7 @@ pub(crate) mod lossless_switchover;
 pub(crate) mod no_lost_commit;
 pub(crate) mod one_version;
 pub(crate) mod published_first;
+pub(crate) mod rare;
 pub(crate) mod ready_successor;
 pub(crate) mod safe_advice;
 pub(crate) mod sealed;
@@ -92,6 +93,11 @@ impl World {
     /// Counts a situation that is exempt from the invariant.
     pub(crate) fn excused(&mut self, invariant: Invariant, why: &'static str) {
         *self.report.excused.entry((invariant, why)).or_default() += 1;
+    }
+
+    /// Counts a situation in which a known limit of the product violates the invariant.
+    pub(crate) fn excused_as(&mut self, (invariant, why): rare::Rare) {
+        self.excused(invariant, why);
     }
 }
 

@@ -115,6 +115,7 @@ impl World {
         let ttl = agent.machine.global().ttl;
         match step {
             StoreStep::AcquireLeader { .. } => agent.leaderless.races(),
+            StoreStep::ClearFailover(_) => agent.leaderless.clears_request(),
             StoreStep::TakeOver(_) => sealed::takeover_begins(self, node),
             StoreStep::CancelBootstrap => self.abandon_bootstrap(node),
             _ => {}

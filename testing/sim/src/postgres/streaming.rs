@@ -131,8 +131,7 @@ impl World {
                 return self.connect_later(node, connection);
             }
             if self.reverts.repeats_timeline == Some(upstream) {
-                let why = "the leader has created its timeline again after its disk had returned";
-                self.excused(Invariant::UsableData, why);
+                self.excused_as(invariants::rare::TIMELINE_CREATED_AGAIN);
                 return self.connect_later(node, connection);
             }
             // PostgreSQL sees the same timeline number and a valid position, so it would stream incompatible WAL.
