@@ -578,6 +578,11 @@ pub(crate) fn since(world: &World, since: Instant) -> impl Iterator<Item = (Node
     active.chain(ended.map(|(_, node, what)| (*node, what)))
 }
 
+/// Returns whether a fault that begins now and `lasts` so long is still active after `time`. All faults end with the plan's period.
+pub(crate) fn outlasts(world: &World, lasts: Duration, time: Duration) -> bool {
+    lasts > time && world.now() + time < world.plan.length
+}
+
 /// Ends all active faults.
 pub(crate) fn end_all(world: &mut World) {
     world.disturbed_at = world.now();

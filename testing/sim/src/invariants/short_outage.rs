@@ -7,7 +7,7 @@ use primacy_model::{ScheduledAt, Version};
 
 use super::Invariant;
 use super::liveness;
-use crate::faults::What;
+use crate::faults::{self, What};
 use crate::world::{NodeId, World};
 
 /// Maximum time without an acknowledged commit, unless a needless failover has raised the silence timeout.
@@ -67,7 +67,7 @@ pub(crate) fn fault_begins(world: &mut World, node: NodeId, what: &What, lasts: 
     if !is_lost || world.synchronous_mode() == SynchronousMode::Off {
         return;
     }
-    if lasts <= limit {
+    if !faults::outlasts(world, lasts, limit) {
         return world.excused(Invariant::ShortOutage, "the host returns within the limit");
     }
     if let Some(why) = excuse(world) {

@@ -90,7 +90,7 @@ pub(crate) fn site_is_lost(world: &mut World, site: &str, nodes: &[NodeId], last
             (wait.map_or(slow, |it| it + MARGIN), true, wait.is_some())
         }
     };
-    if lasts <= limit {
+    if !faults::outlasts(world, lasts, limit) {
         return world.excused(Invariant::SiteForecast, "the site returns within the limit");
     }
     let (lost_at, site, nodes) = (world.now(), site.to_owned(), nodes.to_vec());
