@@ -45,8 +45,8 @@ const QUIET_CEILINGS: [(&str, Invariant, f64); 5] = [
     ("quiet-host", Invariant::ShortOutage, 0.25),
     ("quiet-site", Invariant::SiteForecast, 0.12),
     ("quiet-replay", Invariant::ReadySuccessor, 0.18),
-    ("quiet-store", Invariant::HostStaysUp, 1.0),
-    ("quiet-store", Invariant::FailsafeReturn, 1.0),
+    ("quiet-store", Invariant::HostStaysUp, 0.4),
+    ("quiet-store", Invariant::FailsafeReturn, 0.85),
 ];
 
 /// The sum of one value for each seed, and the limit for their mean.
