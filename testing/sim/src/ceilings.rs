@@ -35,8 +35,8 @@ fn ceiling(invariant: Invariant) -> f64 {
         StandbyCanFollow | SafeAdvice => 0.77,
         // These need a cluster without other faults, so their ceilings in the quiet seeds say more.
         FailsafeReturn => 0.9,
-        ShortOutage | ReadySuccessor | HostStaysUp => 0.995,
-        SiteForecast => 0.999,
+        ReadySuccessor | HostStaysUp => 0.995,
+        ShortOutage | SiteForecast => 0.999,
     }
 }
 
