@@ -92,12 +92,17 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
         if let Some(advice) = &status.advice {
             text = format!("{text}. {}", advice.text(scope));
         } else if let Some(advice) = primacy_ha::Advice::of(cluster, &status.global) {
+            let remedy = match advice.candidate() {
+                Some(name) => format!(
+                    ", run `primacy failover {scope} --candidate {name}`. {name} has the most WAL of the running members, but the failover \
+                     loses all commits that it has not received, and their number is unknown"
+                ),
+                None => format!(", force a failover. {}", advice.text(scope)),
+            };
             text = format!(
                 "{text}. The DCS knows of no earlier leader, so first check that `scope`, `namespace`, and the DCS's hosts are right: \
                  otherwise a failover creates a second primary. Then start all members, and wait for `ttl`. Only if \
-                 the last primary has failed for good, run `primacy failover {scope} --candidate {name}`. {name} has the most WAL of the running \
-                 members, but the failover loses all commits that it has not received, and their number is unknown",
-                name = advice.choice.candidate
+                 the last primary has failed for good{remedy}"
             );
         }
         report(ProblemKind::NoLeader, scope, text);

@@ -67,8 +67,9 @@ pub(crate) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     if needs_operator(s) {
         let me = s.me();
-        let best = Advice::of(cluster, s.global).map(|it| it.choice.candidate);
-        let best = best.as_ref().unwrap_or(me);
+        let advice = Advice::of(cluster, s.global);
+        let best = advice.as_ref().map_or(Some(me), Advice::candidate);
+        let best = best.map_or("MEMBER", |name| name.as_str());
         why.record_and_log(
             Rule::NewStoreStandby,
             LogLevel::Warning,
