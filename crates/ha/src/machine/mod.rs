@@ -300,7 +300,7 @@ impl Machine {
             Event::SitesAnswered(reports) => self.sites_answered(reports, now),
             Event::LeaderSilent(silence) => self.leader_silent(silence, now, wall, actions),
             Event::LeaderResponds => self.leader_responds(now, wall, actions),
-            Event::SealAsked { id, request } => self.asked_to_seal(id, request),
+            Event::SealAsked { id, request } => self.asked_to_seal(id, request, now, wall, actions),
             Event::Renewed { sent, result } => self.renewed(sent, result, now, wall, actions),
             Event::LeaseLimited(limit) => self.limit_lease(limit, now, actions),
             Event::FailsafeAnswered { sent, answers } => {

@@ -59,11 +59,23 @@ impl Machine {
         self.passes.rerun_requested |= self.memory.seal.promise.is_some();
     }
 
-    /// Another member asks this one to refuse the leader's WAL. The response comes with a later decision.
-    pub(crate) fn asked_to_seal(&mut self, id: u64, request: SealRequest) {
+    /// Another member asks this one to refuse the leader's WAL. The response comes with a later decision, unless this member is waiting for
+    /// responses itself. Two candidates would then wait for each other until their requests time out, and the one with less WAL could
+    /// take over. The waiting pass decides on the same view and observation, so the earlier response is as safe.
+    pub(crate) fn asked_to_seal(
+        &mut self,
+        id: u64,
+        request: SealRequest,
+        now: Moment,
+        wall: Timestamp,
+        actions: &mut Vec<Action>,
+    ) {
         self.memory.seal.requested = Some(request.clone());
         self.seal_requests.push((id, request));
         self.passes.rerun_requested = true;
+        if self.answers_are_current(now) {
+            self.answer_seal_requests(now, wall, actions);
+        }
     }
 
     /// Updates what depends on the state of the store.

@@ -350,6 +350,40 @@ fn a_voter_starts_sealed_unless_it_streams_from_the_leader() {
     }
 }
 
+/// Otherwise two candidates wait for each other, and the one with less WAL may take over.
+#[test]
+fn seal_preference_is_known_to_candidates_that_ask_each_other() {
+    let mut driver = synchronous(silent("pg2", 0).streaming_from("pg1"));
+    driver.pass_time(2 * TTL, |_| false);
+    let silence = Event::LeaderSilent(Silence {
+        was_renewed: false,
+        leader: "pg1".into(),
+        since: driver.now - Duration::from_secs(1),
+        is_suspicious: true,
+    });
+    let pulses = silent("pg2", 1000)
+        .with(confirmed_by("pg3", 1000))
+        .answers
+        .pulses;
+    for event in [silence, Event::PulsesAnswered(pulses.unwrap())] {
+        let actions = driver.step(event);
+        driver.finish(actions);
+    }
+    assert!(driver.saw(|action| matches!(action, Action::AskSeals { .. })));
+    let request = SealRequest {
+        leader: "pg1".into(),
+        version: SYNC,
+    };
+    let actions = driver.step(Event::SealAsked { id: 1, request });
+    assert_matches!(
+        actions[..],
+        [Action::AnswerSeal {
+            id: 1,
+            answer: Ok(_)
+        }]
+    );
+}
+
 /// A cached view costs a renewal, and the failover would then read the store all the same.
 #[test]
 fn no_pass_tries_a_cached_view_while_the_leader_is_silent() {
