@@ -126,7 +126,10 @@ async fn wait_until_withdrawn(cluster: &TestCluster, member: usize) -> Result<()
                 .context("no member key")?;
             ensure!(published["tags"]["nofailover"] == true, "{document}");
             let why = published["withdrawn"].as_str().unwrap_or_default();
-            ensure!(why.contains("I was a primary"), "{document}");
+            ensure!(
+                why.contains("I was a primary, the leader in /sync"),
+                "{document}"
+            );
             Ok(())
         },
     )
