@@ -41,7 +41,7 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for the operator's command to archive one WAL segment.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum time for a comparison with the leader, which runs a few queries and reads one WAL file.
+/// Maximum time for a comparison with the leader, which runs a few queries and reads a few pages of WAL.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to find the end of the WAL after an unclean stop. That takes milliseconds unless the disk hangs, and no member accepts
 /// writes meanwhile.
@@ -156,11 +156,16 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         }
         Job::CheckDivergence { source } => {
             let (primary, deadline) = (conninfo(&source.connection), within(COMPARISON_TIMEOUT));
-            let comparison = match server.check_divergence(&primary, deadline).await {
+            let found = match context.recovery.standby_cluster {
+                Some(_) => Box::pin(server.check_remote_divergence(&primary, deadline)).await,
+                None => Box::pin(server.check_divergence(&primary, deadline)).await,
+            };
+            let comparison = match found {
                 Divergence::Diverged => Comparison::Diverged,
                 Divergence::Same => Comparison::Same,
                 Divergence::SameToEnd => return Ok(JobReport::SameToEnd),
                 Divergence::OtherSystem(system) => return Ok(JobReport::OtherSystem(system)),
+                Divergence::Unverifiable => Comparison::Unverifiable,
                 Divergence::Undecided => Comparison::Undecided,
             };
             let deadline = within(COMPARISON_TIMEOUT);
@@ -338,6 +343,7 @@ async fn start(
     timeout: Option<Duration>,
 ) -> Result<Started, postgres::Error> {
     let options = context.start_options;
+    context.server.start_unverified(options.is_unverified);
     if options.skips_archive {
         recovery = recovery.map(without_archive);
     }

@@ -16,6 +16,7 @@ pub(crate) fn follow(machine: &Machine, server: &Server, steps: &FailingSteps) {
     let memory = machine.memory();
     let wanted = TransientSettings {
         withholds_archive: memory.follow.archive_hold.is_some() || memory.upgrade.withholds_archive,
+        is_unverified: memory.divergence.withholds_archive(),
         standby_slots: memory.slots.standby_slots.clone(),
     };
     if !server.set_transient_settings(wanted) {

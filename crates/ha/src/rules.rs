@@ -589,10 +589,11 @@ rules! {
     }
 
     DivergenceCompare = "divergence.compare" {
-        condition: "Before a member follows a new leader, its WAL is compared with the leader's.",
+        condition: "Before a member follows a new leader, its WAL is compared with the leader's. A former primary has no upstream and no \
+                    `restore_command`, serves no reads, and is no candidate until the content of its WAL has matched.",
         reason: "PostgreSQL would stream WAL that does not fit, if only its position and the number of its timeline match.",
         remedy: "If this lasts, check whether this member can open a replication connection to the leader. The log of the agent states \
-                 the error.",
+                 the error. If neither the leader nor the archive has the WAL any more, run `primacy reinit` for this member.",
     }
     DivergenceWaitPromotion = "divergence.wait-promotion" {
         condition: "A member compares its WAL with a new leader's only after the leader was promoted.",

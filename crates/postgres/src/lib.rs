@@ -80,5 +80,5 @@ pub use sql::walsender_client::{SystemIdentity, WalsenderClient};
 pub use upgrade::{
     CheckScope, Finding, FindingLevel, Programs, UpgradeMarker, UpgradePlan, UpgradeReport,
 };
-pub use wal::divergence::{Divergence, LocalPosition, divergence};
+pub use wal::divergence::{Divergence, LocalPosition};
 pub use wal::history::{HistoryLine, HistoryParseError, parse_history};

@@ -11,16 +11,16 @@ use std::time::Duration;
 use primacy_model::{ControlState, SystemIdentifier, chain};
 use tokio::time::Instant;
 
+use self::histories::Histories;
 use crate::data::flush;
 use crate::data::transfer::Transfer;
 use crate::data::unfinished::Unfinished;
 use crate::process::command::Run;
 use crate::sql::connection::{Connection, literal};
 use crate::sql::conninfo::Conninfo;
-use crate::wal::divergence::{Divergence, LocalPosition};
+use crate::wal::same_wal::Content;
 use crate::{
     CommandError, Error, OperationLimit, Server, StopMode, StopPolicy, StopRequest, Successors,
-    WalsenderClient,
 };
 
 /// SQLSTATE insufficient_privilege.
@@ -63,6 +63,30 @@ pub enum RewindOutcome {
 enum Rewound {
     Yes,
     NothingToDo,
+}
+
+/// Returns the outcome of a rewind that must not begin, because the WAL that it would keep has not matched the source's.
+fn refusal(
+    kept: Result<Content, Error>,
+    histories: &Histories,
+) -> Result<Option<RewindOutcome>, Error> {
+    let (timeline, end) = (histories.shared, histories.kept_end);
+    let lacking = match kept {
+        Ok(Content::Same) => return Ok(None),
+        Ok(Content::DiffersAt(_)) => {
+            return Ok(Some(RewindOutcome::Failed(format!(
+                "it would miss changes, because two members created timeline {timeline}; reinitialize this member"
+            ))));
+        }
+        Ok(Content::NotOnSource) => "the source",
+        Ok(Content::NotLocal) => "this member",
+        Err(error) if error.is_cancelled() => return Err(error),
+        Err(error) => return Ok(Some(RewindOutcome::SourceNotReady(error.to_string()))),
+    };
+    Ok(Some(RewindOutcome::Failed(format!(
+        "it needs the WAL before {end} on timeline {timeline}, which {lacking} has removed, and which no restore_command has returned. \
+         Repair the archive and restart the agent, or reinitialize this member"
+    ))))
 }
 
 impl Server {
@@ -116,6 +140,9 @@ impl Server {
             () = until.cancel.cancelled() => return Err(Error::Cancelled { what: "the rewind".into() }),
             () = tokio::time::sleep_until(until.deadline) => return Err(Error::deadline("the rewind")),
         }
+        if let Err(error) = self.return_restore_command(until.deadline).await {
+            tracing::warn!("{}", chain(&error));
+        }
         self.recover_if_crashed(&until).await?;
         // The commits that the source lacks could not be saved, and pg_rewind would fail halfway.
         if let Err(error) = self.require_writable_disks().await {
@@ -142,24 +169,10 @@ impl Server {
             return Ok(RewindOutcome::SourceNotReady(error.to_string()));
         }
         // pg_rewind would fail for another system, and a failed rewind may permit a new copy.
-        let identify = async {
-            let (source, settings) = (&source.conninfo, self.settings());
-            let mut client =
-                WalsenderClient::connect(source, &settings.replication, within(QUERIES_TIMEOUT))
-                    .await?;
-            let identity = self
-                .identify_same_system(&mut client, source, within(QUERIES_TIMEOUT))
-                .await?;
-            let deadline = within(QUERIES_TIMEOUT);
-            let history = client.history(identity.timeline, deadline).await?;
-            let misleads = self
-                .misleads_rewind(&history, identity.timeline, deadline)
-                .await?;
-            Ok((!misleads).then_some((history, identity.timeline)))
-        };
-        let (history, timeline) = match identify.await {
-            Ok(Some(found)) => found,
-            Ok(None) => {
+        let histories = self.read_histories(&source.conninfo, within(QUERIES_TIMEOUT));
+        let histories = match histories.await {
+            Ok(histories) if !histories.mislead => histories,
+            Ok(_) => {
                 return Ok(RewindOutcome::Failed(
                     "it would miss changes, because a restore has returned to a time before an earlier change of timeline; \
                      reinitialize this member"
@@ -171,20 +184,14 @@ impl Server {
             }
             Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
         };
-        let fetch_wal = || self.fetch_wal_for_rewind(&history, timeline, &until);
+        let fetch_wal = || self.fetch_wal_for_rewind(&histories.theirs, &until);
         let has_wal = fetch_wal().await.is_ok();
-        let earlier_fork =
-            self.timeline_with_earlier_fork(&source.conninfo, &history, timeline, &until);
-        match Box::pin(earlier_fork).await {
-            Ok(Some(shared)) => {
-                return Ok(RewindOutcome::Failed(format!(
-                    "it would miss changes, because two members created timeline {shared}; reinitialize this member"
-                )));
-            }
-            Ok(None) => {}
-            // pg_rewind needs the same right, and reports its absence.
-            Err(Error::Refused { code, .. }) if code == NO_PERMISSION => {}
-            Err(error) => return Ok(RewindOutcome::SourceNotReady(error.to_string())),
+        let compare = || Box::pin(self.compare_kept_wal(&histories, &source.conninfo, &until));
+        let kept = compare().await;
+        // The local WAL may still have to reach the archive, from which it returns below.
+        let is_open = matches!(kept, Ok(Content::NotLocal));
+        if !is_open && let Some(outcome) = refusal(kept, &histories)? {
+            return Ok(outcome);
         }
         salvage.await;
         if until.cancel.is_cancelled() {
@@ -226,6 +233,9 @@ impl Server {
                 chain(&error)
             );
         }
+        if is_open && let Some(outcome) = refusal(compare().await, &histories)? {
+            return Ok(outcome);
+        }
         if let Err(error) = self.mark_begun(Unfinished::Rewind, until.deadline).await {
             // Prefer availability here: the parent of a mount point may be read-only, and failing would prevent every rewind.
             tracing::warn!(
@@ -255,9 +265,16 @@ impl Server {
                 }
                 return Ok(RewindOutcome::Rewound);
             }
-            Ok(Rewound::NothingToDo) => {
-                return Ok(self.after_no_rewind(source, within(QUERIES_TIMEOUT)).await);
+            // pg_rewind takes two current timelines of one number for the same, whatever their histories are.
+            Ok(Rewound::NothingToDo) if histories.is_beyond_fork => {
+                return Ok(RewindOutcome::Failed(format!(
+                    "no changes were found, but the WAL differs from that of {}: two members created timeline {}; \
+                     reinitialize this member",
+                    source.conninfo.address(),
+                    histories.own()
+                )));
             }
+            Ok(Rewound::NothingToDo) => return Ok(RewindOutcome::Rewound),
             Err(error) if error.is_cancelled() || error.is_deadline() => return Err(error),
             Err(error) if writes => {
                 return Ok(RewindOutcome::Failed(format!(
@@ -289,31 +306,6 @@ impl Server {
         match self.control_file(until.deadline).await?.data.state {
             ControlState::ShutDown | ControlState::ShutDownInRecovery => Ok(()),
             _ => self.crash_recovery(until.clone()).await,
-        }
-    }
-
-    /// Checks why pg_rewind found nothing to do: either the divergence check was too cautious, or two members created the same timeline
-    /// number. Repeating the comparison with the rules for a standby detects the second case.
-    async fn after_no_rewind(&self, source: &RewindSource, deadline: Instant) -> RewindOutcome {
-        let Some(local) = self.local_position(deadline).await else {
-            return RewindOutcome::Rewound;
-        };
-        let like_a_standby = LocalPosition {
-            in_recovery: true,
-            ..local
-        };
-        match self
-            .compare(like_a_standby, &source.conninfo, deadline)
-            .await
-        {
-            Ok(Divergence::Diverged) => RewindOutcome::Failed(format!(
-                "no changes were found, but the WAL differs from that of {}: two members created timeline {}; \
-                 reinitialize this member",
-                source.conninfo.address(),
-                local.timeline
-            )),
-            Ok(_) => RewindOutcome::Rewound,
-            Err(error) => RewindOutcome::SourceLost(error.to_string()),
         }
     }
 

@@ -15,8 +15,6 @@ use tokio::time::Instant;
 use crate::process::command::Run;
 use crate::{Error, OperationLimit, Server};
 
-const SWITCH_RECORD_BYTES: u64 = 24;
-
 /// A record, as pg_waldump prints it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
@@ -54,25 +52,6 @@ impl Server {
         })
     }
 
-    /// Returns the end of the record that switches to the next segment, if this part of a segment has one.
-    pub(crate) async fn padding_start(
-        &self,
-        start: Lsn,
-        end: Lsn,
-        timeline: Timeline,
-        deadline: Instant,
-    ) -> Result<Option<Lsn>, Error> {
-        let mut last = None;
-        (self
-            .pg_waldump(&["-r", "XLOG"], start, Some(end), timeline, deadline)
-            .await?)
-            .on_stdout_line(|line| last = parse_record(line).or(last.take()))
-            .output(&OperationLimit::deadline(deadline))
-            .await?;
-        let switch = last.filter(|it| it.description.starts_with("SWITCH"));
-        Ok(switch.map(|it| Lsn(it.lsn.0 + SWITCH_RECORD_BYTES)))
-    }
-
     /// Reads the local WAL between `start` and `end`. Returns pg_waldump's error if it cannot read all of it.
     async fn read_wal(
         &self,
@@ -102,11 +81,11 @@ impl Server {
         if !may_begin_segment(checkpoint) {
             return Some(checkpoint);
         }
-        let (records, _) = self.waldump(checkpoint, timeline, 1, deadline).await.ok()?;
+        let records = self.waldump(checkpoint, timeline, 1, deadline).await.ok()?;
         let record = records
             .first()
             .filter(|record| record.lsn == checkpoint && is_shutdown(record))?;
-        let (records, _) = self
+        let records = self
             .waldump(record.previous, timeline, 1, deadline)
             .await
             .ok()?;
@@ -117,37 +96,20 @@ impl Server {
         Some(if switch { before.lsn } else { checkpoint })
     }
 
-    /// Where the record of a shutdown checkpoint ends, if nothing valid follows it.
-    pub(crate) async fn end_of_checkpoint(
-        &self,
-        checkpoint: Lsn,
-        timeline: Timeline,
-        deadline: Instant,
-    ) -> Option<Lsn> {
-        let (records, errors) = self.waldump(checkpoint, timeline, 2, deadline).await.ok()?;
-        match records.as_slice() {
-            [record] if record.lsn == checkpoint && is_shutdown(record) => parse_end(&errors),
-            _ => None,
-        }
-    }
-
     async fn waldump(
         &self,
         start: Lsn,
         timeline: Timeline,
         limit: u32,
         deadline: Instant,
-    ) -> Result<(Vec<Record>, String), Error> {
+    ) -> Result<Vec<Record>, Error> {
         let options = ["-n", &limit.to_string()];
         let output = (self
             .pg_waldump(&options, start, None, timeline, deadline)
             .await?)
             .output(&OperationLimit::deadline(deadline))
             .await?;
-        Ok((
-            output.stdout.lines().filter_map(parse_record).collect(),
-            output.stderr,
-        ))
+        Ok(output.stdout.lines().filter_map(parse_record).collect())
     }
 
     /// Prepares pg_waldump for the WAL from `start` to `end`, or else to the end of the next segment.

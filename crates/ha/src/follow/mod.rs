@@ -74,7 +74,9 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
     if let Some(step) = set_apart(s, cluster, why) {
         return step;
     }
-    if (s.memory.divergence.state() != RewindState::Initial || !s.global.pause)
+    let is_requested =
+        s.memory.divergence.state() != RewindState::Initial || rewind::awaits_remote(s, cluster);
+    if (is_requested || !s.global.pause)
         && let Some(step) = rewind::decide(s, cluster, why)
     {
         return step;
@@ -216,7 +218,8 @@ fn point_at(
     // When a leader retakes the lock, the leader key may appear before its member key.
     let unpublished =
         cluster.leader_member().is_none() && !s.local.tags.nostream() && !s.has_diverged();
-    let apart = s.has_diverged() || rewind::is_to_be_compared(s);
+    let apart =
+        s.has_diverged() || rewind::is_to_be_compared(s) || rewind::awaits_remote(s, cluster);
     if *upstream == Upstream::Nobody
         && (s.global.pause && !apart || cluster.is_unlocked() || unpublished)
     {

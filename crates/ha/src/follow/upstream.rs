@@ -17,14 +17,18 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
         // PostgreSQL would stream from a timeline that only has the same number.
         return Upstream::Nobody;
     }
+    let awaits_remote = rewind::awaits_remote(s, cluster);
     if remote::follows_remote(s, cluster) {
         let mut upstream = remote::upstream(s.global, cluster.is_led_by(s.me()));
         if let Upstream::Remote(remote) = &mut upstream
-            && rewind::awaits_site_comparison(s, cluster)
+            && awaits_remote
         {
             (remote.connection, remote.slot) = (None, None);
         }
         return upstream;
+    }
+    if awaits_remote || s.global.standby_cluster.is_none() && s.memory.divergence.needs_proof() {
+        return Upstream::Nobody;
     }
     let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);
     named

@@ -259,6 +259,8 @@ pub enum Comparison {
     Diverged,
     /// The WAL that the server has replayed is part of the leader's history.
     Same,
+    /// The timelines fit, but no record could be compared, because this member or the leader and its archive lack the WAL.
+    Unverifiable,
     /// The comparison was not possible.
     Undecided,
 }

@@ -273,6 +273,9 @@ impl Machine {
             JobReport::Compared(Comparison::Same) | JobReport::SameToEnd => {
                 "the local WAL is part of the leader's".into()
             }
+            JobReport::Compared(Comparison::Unverifiable) => {
+                "the timelines fit, but the two servers have no WAL in common to compare".into()
+            }
             JobReport::Compared(Comparison::Undecided) => "the comparison could not be made".into(),
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),

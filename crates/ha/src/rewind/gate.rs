@@ -11,6 +11,7 @@
 
 use primacy_model::{Cluster, DataDirectory, MemberName, Observation, ProblemKind, Timeline};
 
+use super::state::{RewindState, Successor};
 use crate::decision::Reason;
 use crate::machine::{Action, Machine};
 use crate::reasons::Reasons;
@@ -139,6 +140,26 @@ impl Machine {
                  `primacy failover {scope} --candidate {me}`"
             );
             return Some((ProblemKind::NewerCopy, text));
+        }
+        if known.is_unverifiable() {
+            let text = format!(
+                "{me} was a primary, and may have rows that the current primary does not have. Their WAL cannot be compared, because the \
+                 primary has removed it, and no restore_command has returned it. {me} keeps its data, and does not replicate or serve \
+                 reads. Repair the archive, or run `primacy reinit {scope} {me}`"
+            );
+            return Some((ProblemKind::Diverged, text));
+        }
+        let has_failed = matches!(known.state, RewindState::Check { undecided: Some(_) });
+        if has_failed
+            && known.former_primary
+            && known.successor == Successor::Serving
+            && self.memory.own_wal.lost().is_none()
+        {
+            let text = format!(
+                "{me} was a primary, and does not replicate or serve reads until its WAL has matched the current primary's. If that lasts, \
+                 check whether {me} can open a replication connection to that server. The log of its agent states the error"
+            );
+            return Some((ProblemKind::Diverged, text));
         }
         None
     }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ControlState, DataDirectory, Member, Role, WalStatus};
 
-use super::state::{Divergence, LeaderKey, RewindState};
+use super::state::{Divergence, LeaderKey, RewindState, Successor};
 use crate::decision::Job;
 use crate::machine::observation::comes_from;
 use crate::machine::{Action, Comparison, JobReport, Machine};
+use crate::standby_cluster::remote;
 use crate::time::Moment;
 
 /// Minimum time between comparisons with the primary while a member receives no WAL.
@@ -38,6 +39,23 @@ impl Machine {
         known.superseded_by = in_sync
             .filter(|name| votes_count && known.former_primary && **name != self.local.name)
             .cloned();
+        let leader = view.leader_name().filter(|it| **it != self.local.name);
+        let leader_role = leader.and_then(|it| view.member(it)?.data.role);
+        let (is_expected, is_serving) = match self.global.standby_cluster {
+            // With only an archive, a standby cluster has no server to compare with. Without a leader, any member may have to lead.
+            Some(_) => (remote::source(&self.global).is_some(), !view.is_unlocked()),
+            None => (leader.is_some(), leader_role == Some(Role::Primary)),
+        };
+        let is_primary = self.server.wal.as_ref().map(WalStatus::is_primary);
+        // A restore needs its archive, and replaces the local history.
+        let is_expected = is_expected && is_primary != Some(true) && !self.server.restore;
+        known.successor = match (is_expected, is_serving && is_primary.is_some()) {
+            (false, _) => Successor::Nobody,
+            (true, false) => Successor::Expected,
+            (true, true) => Successor::Serving,
+        };
+        // A base backup has written no WAL of its own, and may need the archive to become consistent.
+        known.former_primary &= !self.server.backup_label;
     }
 
     /// Returns whether this former primary has no leader to compare with, although another member has led since. Both may have created a
@@ -102,12 +120,11 @@ impl Machine {
         };
         // `Initial` means that the last result was discarded. Also, the old upstream may have sent more WAL since the last comparison.
         let is_outdated = known.state == RewindState::Initial || is_due(known.compared_at, now);
-        if self.streams_from(leader, wal) {
+        if self.streams_from(leader, wal) && !known.needs_proof() && !self.server.diverged {
             self.memory.promotion.attempts = 0;
             let known = &mut self.memory.divergence;
             known.compared_with = Some(key);
             known.compared_at = Some(now);
-            known.former_primary = false;
             known.streamed();
         } else if !compared || !restarts && is_outdated {
             self.memory.divergence.compare_again(key, now);
@@ -127,7 +144,8 @@ impl Machine {
             return;
         };
         let receiver = wal.receiver.as_ref();
-        if receiver.is_some_and(|receiver| receiver.status == "streaming") {
+        let needs_proof = known.needs_proof() || self.server.diverged;
+        if receiver.is_some_and(|receiver| receiver.status == "streaming") && !needs_proof {
             let sender = receiver.and_then(|receiver| receiver.sender_host.as_deref());
             known.has_matched_remote |= self
                 .global
@@ -161,14 +179,16 @@ impl Machine {
         let is_at_rest = self.is_standby_at_rest();
         let known = &mut self.memory.divergence;
         known.is_rewind_postponed = false;
-        known.former_primary &= !matches!(
-            report,
-            JobReport::Compared(Comparison::Same) | JobReport::SameToEnd
-        );
+        let needs_proof = known.needs_proof();
         match &report {
             JobReport::OtherSystem(system) => known.other_system = Some(system.clone()),
+            JobReport::Compared(Comparison::Unverifiable) => {
+                known.other_system = None;
+                known.is_unverifiable = known.former_primary;
+            }
             JobReport::Compared(Comparison::Diverged | Comparison::Same) | JobReport::SameToEnd => {
-                known.other_system = None
+                known.other_system = None;
+                known.is_unverifiable = false;
             }
             _ => {}
         }
@@ -182,33 +202,33 @@ impl Machine {
             JobReport::Compared(Comparison::Diverged) => RewindState::Needed,
             JobReport::Compared(Comparison::Same) if is_at_rest => RewindState::AwaitingReplay,
             JobReport::Compared(Comparison::Same) | JobReport::SameToEnd => RewindState::NotNeeded,
+            // The histories suffice for a standby that has only followed. It may have to wait for the missing WAL, as any standby does.
+            JobReport::Compared(Comparison::Unverifiable) if !needs_proof => RewindState::NotNeeded,
             _ => RewindState::Check {
                 undecided: Some((now, failures.saturating_add(1))),
             },
         };
-        known.has_matched_remote |= known.state == RewindState::NotNeeded;
+        let has_matched = known.state == RewindState::NotNeeded;
+        known.has_matched_remote |= has_matched;
+        known.former_primary &= !has_matched;
     }
 
-    /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, streams, or becomes a primary.
+    /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, or becomes a primary.
     pub(crate) fn remember_wal(&mut self, actions: &mut Vec<Action>) {
         if self.server.data_directory != DataDirectory::Valid {
             return;
         }
         let wal = self.server.wal.as_ref();
-        let leader = self.view.as_ref().and_then(Cluster::leader_member);
-        let refuted = wal.is_some_and(|wal| {
-            wal.is_primary() || leader.is_some_and(|leader| self.streams_from(leader, wal))
-        });
+        let is_primary = wal.is_some_and(WalStatus::is_primary);
         let known = &mut self.memory.divergence;
         let open = matches!(
             known.state,
             RewindState::Initial | RewindState::Check { .. } | RewindState::AwaitingReplay
         );
-        known.found_earlier = self.server.diverged && open && !refuted;
+        known.found_earlier = self.server.diverged && open && !is_primary;
         if self.server.diverged && !known.was_found() {
             actions.push(Action::ForgetDivergence);
         }
-        let is_primary = wal.is_some_and(WalStatus::is_primary);
         if self.server.former_primary && (is_primary || !known.former_primary) {
             actions.push(Action::ForgetFormerPrimary);
         }
@@ -220,7 +240,7 @@ impl Machine {
         self.memory.divergence.compared_with = leader.map(leader_key);
     }
 
-    /// Returns whether this standby streams the leader's timeline, which the leader would refuse to a diverged standby.
+    /// Returns whether this standby streams the leader's timeline.
     fn streams_from(&self, leader: &Member, wal: &WalStatus) -> bool {
         let cascades = self.local.tags.replicatefrom().is_some();
         wal.receiver.as_ref().is_some_and(|receiver| {

@@ -8,7 +8,6 @@ mod tests;
 
 use std::time::Duration;
 
-use primacy_model::link::{SWITCH_KEY, SiteRole};
 use primacy_model::{Cluster, ControlState, Member, Role};
 
 use self::state::RewindState;
@@ -57,44 +56,38 @@ impl<'a> Primary<'a> {
     }
 
     /// Returns the retry interval, and the number of attempts before a stopped server starts without a result. A remote primary may be down
-    /// for long, or be a standby while two sites swap roles.
+    /// for long. WAL that the leader has removed may take long to reach the archive, if it ever does.
     fn time_limit(&self, s: &Situation<'_>) -> (Duration, u32) {
         match self {
-            Primary::Leader(_) => (RETRY, TRIES_BEFORE_START),
-            Primary::Remote(_) => (s.global.loop_wait, 1),
+            Primary::Leader(_) if !s.memory.divergence.is_unverifiable() => {
+                (RETRY, TRIES_BEFORE_START)
+            }
+            _ => (s.global.loop_wait, 1),
         }
     }
 }
 
-/// Returns whether the local WAL may have diverged and has not been compared. Two timelines can have the same number, and PostgreSQL would
-/// then stream incompatible WAL.
+/// Returns whether the local WAL may have diverged and has not been compared with the leader's. Two timelines can have the same number, and
+/// PostgreSQL would then stream incompatible WAL. [`awaits_remote`] applies to a standby cluster instead.
 pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
-    let streams = receives(s);
     let unknown = match s.memory.divergence.state() {
         RewindState::Check { .. } | RewindState::AwaitingReplay => true,
-        RewindState::Initial => !streams,
+        RewindState::Initial => !receives(s),
         _ => false,
     };
-    unknown && compares(s)
+    unknown && s.global.standby_cluster.is_none()
 }
 
-/// Returns whether this member must not connect to the linked site before a comparison. After a test or split brain, both sites may have
-/// a timeline of the same number. Each shutdown checkpoint begins a WAL file, so the records can even join, and PostgreSQL would replay
-/// the other site's WAL onto different data.
+/// Returns whether this member of a standby cluster must not connect to its upstream before its WAL has matched the remote server's.
 ///
-/// No comparison is made in a pause, or with a standby site. A switch of sites leaves both with the same WAL.
-pub(crate) fn awaits_site_comparison(s: &Situation<'_>, cluster: &Cluster) -> bool {
-    let Some(site) = s.global.upstream_site() else {
-        return false;
-    };
-    let mut reports = s.memory.link.reports.iter();
-    let is_exempt = s.global.pause
-        || reports.any(|it| it.name == site.name && it.role == SiteRole::Standby)
-        || cluster
-            .config
-            .as_ref()
-            .is_some_and(|it| it.value.contains_key(SWITCH_KEY));
-    remote::follows_remote(s, cluster) && !s.memory.divergence.has_matched_remote && !is_exempt
+/// That holds for a former primary. It also holds for each member that is about to connect to a linked site, because the member may have
+/// followed a primary of its own site during a test or a split brain.
+pub(crate) fn awaits_remote(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    let known = &s.memory.divergence;
+    let is_first_contact = s.global.upstream_site().is_some()
+        && remote::follows_remote(s, cluster)
+        && !known.has_matched_remote;
+    remote::source(s.global).is_some() && (known.needs_proof() || is_first_contact)
 }
 
 /// Returns whether WAL may still arrive. An idle receiver stays in the state "waiting" indefinitely.
@@ -109,11 +102,8 @@ pub(crate) fn is_to_be_promoted(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let leader = cluster
         .leader_member()
         .filter(|leader| leader.name != *s.me());
-    leader.is_some_and(|leader| leader.data.role != Some(Role::Primary)) && compares(s)
-}
-
-fn compares(s: &Situation<'_>) -> bool {
-    s.global.standby_cluster.is_none()
+    leader.is_some_and(|leader| leader.data.role != Some(Role::Primary))
+        && s.global.standby_cluster.is_none()
 }
 
 /// The control file of a crashed primary does not say where its WAL ends: only a running server does.
@@ -145,7 +135,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         RewindState::AwaitingReplay => check(s, &primary, why),
         RewindState::Initial if stopped => check(s, &primary, why),
         RewindState::Initial | RewindState::NotNeeded
-            if !receives(s) && awaits_site_comparison(s, cluster) =>
+            if !receives(s) && !s.is_primary() && awaits_remote(s, cluster) =>
         {
             check(s, &primary, why)
         }

@@ -36,6 +36,18 @@ pub(super) struct LeaderKey {
     pub(super) timeline: Option<Timeline>,
 }
 
+/// The server that has replaced a former primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Successor {
+    /// No other member leads, so the local WAL may still be the cluster's.
+    #[default]
+    Nobody,
+    /// Another server may write WAL, but the local server does not run as a standby yet, or the leader is not promoted yet.
+    Expected,
+    /// The local server runs as a standby beside another primary.
+    Serving,
+}
+
 /// Everything that a member knows about the question whether its WAL has diverged. Other modules only report what has happened.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Divergence {
@@ -44,8 +56,12 @@ pub struct Divergence {
     pub(super) left_history: Option<(Timeline, Lsn)>,
     /// A previous agent found a divergence, and the WAL has not been compared since.
     pub(super) found_earlier: bool,
-    /// A primary wrote the local WAL. It has neither been compared with a later primary's, nor streamed from one.
+    /// A primary wrote the local WAL. It has not matched a later primary's by content. That it streams is no proof.
     pub(super) former_primary: bool,
+    /// For a former primary: who could confirm its WAL now.
+    pub(super) successor: Successor,
+    /// The last comparison of a former primary found no record that both servers have.
+    pub(super) is_unverifiable: bool,
     /// In a race with votes: the later primary that `/sync` names, if this member is a former primary.
     pub(super) superseded_by: Option<MemberName>,
     /// The last timeline in `pg_wal` before the start. The control file shows only what a standby has replayed.
@@ -95,6 +111,25 @@ impl Divergence {
         self.has_diverged() || self.found_earlier
     }
 
+    /// Returns whether the local WAL may be a history of its own, which only a comparison by content can rule out. A standby that has only
+    /// ever followed has none.
+    pub(crate) fn needs_proof(&self) -> bool {
+        self.former_primary || self.found_earlier
+    }
+
+    /// Returns whether this former primary needs a new copy, unless the missing WAL returns to the archive.
+    pub(crate) fn is_unverifiable(&self) -> bool {
+        self.former_primary && self.is_unverifiable
+    }
+
+    /// Returns whether the server must not call `restore_command`. The archive has the successor's WAL, which PostgreSQL would replay onto
+    /// other data if only its position and the number of its timeline fit.
+    pub fn withholds_archive(&self) -> bool {
+        self.was_found()
+            || self.is_unverifiable()
+            || self.former_primary && self.successor != Successor::Nobody
+    }
+
     /// Returns why the rows of this server may differ from the leader's.
     pub fn suspicion(&self) -> Option<(Rule, String)> {
         if let Some((timeline, at)) = self.left_history {
@@ -110,9 +145,14 @@ impl Divergence {
             );
             return Some((Rule::RaceReplacedPrimary, text));
         }
-        self.was_found().then(|| {
+        if self.was_found() {
             let text = "my WAL has diverged from the last leader's, so it may lack acknowledged commits whatever its position";
-            (Rule::RaceDiverged, text.to_owned())
+            return Some((Rule::RaceDiverged, text.to_owned()));
+        }
+        let is_replaced = self.former_primary && self.successor == Successor::Serving;
+        (is_replaced || self.is_unverifiable()).then(|| {
+            let text = "I was a primary, and my WAL has not matched that of the primary that has replaced me";
+            (Rule::RaceReplacedPrimary, text.to_owned())
         })
     }
 
@@ -126,11 +166,13 @@ impl Divergence {
 
     /// The server may write WAL and die before the agent sees it as a primary.
     pub(crate) fn promoted(&mut self) {
+        self.is_unverifiable = false;
         self.former_primary = true;
         self.state = RewindState::Initial;
     }
 
     pub(crate) fn ran_as_primary(&mut self) {
+        self.is_unverifiable = false;
         self.other_system = None;
         self.former_primary = true;
         self.state = RewindState::Initial;
@@ -158,6 +200,7 @@ impl Divergence {
     }
 
     pub(crate) fn copied(&mut self) {
+        self.is_unverifiable = false;
         self.has_matched_remote = true;
         self.other_system = None;
         self.former_primary = false;
@@ -204,7 +247,7 @@ impl Divergence {
         *self = Divergence::default().at_time_of(self);
     }
 
-    /// The upstream would refuse to send its timeline to a diverged standby.
+    /// Records the stream of a standby that needs no proof. The upstream would refuse to send its timeline to one that is past a switch point.
     pub(super) fn streamed(&mut self) {
         self.other_system = None;
         if matches!(

@@ -169,8 +169,9 @@ fn race_replaced_primary_until_its_wal_was_compared() {
     driver.server = replica().server;
     leader_is(&mut driver, "pg3", 2);
     receives(&mut driver, Some(2));
+    driver.comparison = Comparison::Undecided;
     driver.pass_time(CYCLE, |_| false);
-    assert!(!is_former(&driver), "it streams");
+    assert!(is_former(&driver), "a stream is no proof");
 }
 
 /// Returns a former primary that runs as a standby. No member leads, and `/sync` names its successor.
@@ -214,7 +215,12 @@ fn race_replaced_primary_is_known_to_the_next_agent() {
         driver.server.wal = World::of("pg2").server.wal;
         receives(driver, Some(2));
     });
+    streams.comparison = Comparison::Undecided;
+    assert!(!streams.pass_time(CYCLE, forgets), "a stream is no proof");
+    streams.comparison = Comparison::Same;
+    receives(&mut streams, None);
     assert!(streams.pass_time(CYCLE, forgets));
+    assert!(streams.saw(compares));
 
     let mut primary = found(|driver| driver.server.wal = World::of("pg1").server.wal);
     assert!(primary.pass_time(CYCLE, forgets), "a copy must not have it");
@@ -252,6 +258,91 @@ fn race_replaced_primary_can_be_chosen() {
     assert!(!ask(&mut driver, Some("pg3"), "pg2"), "a switchover");
     assert!(ask(&mut driver, None, "pg2"));
     assert_eq!(published(&driver).withdrawn, None);
+}
+
+/// Returns a standby that does not stream, after comparisons with the leader pg3 that had this result.
+fn compared_as(was_primary: bool, comparison: Comparison) -> Driver {
+    let mut world = World::of("pg2");
+    world.server.former_primary = was_primary;
+    (
+        world.local.remove_on_divergence,
+        world.local.remove_on_rewind_failure,
+    ) = (true, true);
+    let mut driver = Driver::starting(world);
+    driver.comparison = comparison;
+    receives(&mut driver, None);
+    leader_is(&mut driver, "pg3", 2);
+    driver.pass_time(4 * CYCLE, |_| false);
+    driver
+}
+
+/// Returns whether the member has no `restore_command`, and whether it serves no reads and is no candidate.
+fn is_apart(driver: &Driver) -> [bool; 2] {
+    let known = &driver.machine.memory().divergence;
+    let is_suspect = known.suspicion().is_some();
+    assert_eq!(driver.machine.effective_tags().nofailover(), is_suspect);
+    [known.withholds_archive(), is_suspect]
+}
+
+#[test]
+fn divergence_compare_keeps_only_a_former_primary_apart() {
+    use Comparison::{Same, Undecided, Unverifiable};
+    for (was_primary, comparison, follows, apart) in [
+        (true, Same, true, false),
+        (true, Undecided, false, true),
+        (true, Unverifiable, false, true),
+        (false, Same, true, false),
+        (false, Undecided, false, false),
+        (false, Unverifiable, true, false),
+    ] {
+        let driver = compared_as(was_primary, comparison);
+        let case = format!("{was_primary}, {comparison:?}");
+        let has_followed = driver.saw(|action| {
+            matches!(
+                action,
+                Action::Perform {
+                    step: LocalStep::Follow(Upstream::Member { .. }),
+                    ..
+                }
+            )
+        });
+        assert_eq!(has_followed, follows, "{case}");
+        assert_eq!(is_apart(&driver), [apart; 2], "{case}");
+        assert_eq!(
+            driver.machine.data_problem("demo").is_some(),
+            apart,
+            "{case}"
+        );
+        let erases = |action: &Action| {
+            matches!(
+                action,
+                Action::StartJob(Job::CreateReplica { .. } | Job::Rewind { .. })
+            )
+        };
+        assert!(!driver.saw(erases), "{case}");
+    }
+}
+
+/// Without a leader, a former primary may have the last copy, and the archive may have later commits.
+#[test]
+fn race_replaced_primary_stays_apart_only_if_the_wal_was_gone() {
+    for (comparison, apart) in [
+        (Comparison::Undecided, false),
+        (Comparison::Unverifiable, true),
+    ] {
+        let mut driver = compared_as(true, comparison);
+        driver.cluster.leader = None;
+        driver.pass_time(CYCLE, |_| false);
+        assert_eq!(is_apart(&driver), [apart; 2], "{comparison:?}");
+    }
+}
+
+#[test]
+fn divergence_compare_succeeds_when_the_archive_returns() {
+    let mut driver = compared_as(true, Comparison::Unverifiable);
+    driver.comparison = Comparison::Same;
+    driver.pass_time(2 * CYCLE, |_| false);
+    assert_eq!(is_apart(&driver), [false; 2]);
 }
 
 /// A copy still has the control file of its source.
@@ -436,6 +527,10 @@ fn race_diverged_is_known_to_the_next_agent() {
     let mut streams = diverged(true);
     streams.server.wal = World::of("pg2").server.wal;
     receives(&mut streams, Some(2));
+    streams.comparison = Comparison::Undecided;
+    assert!(!streams.pass_time(CYCLE, forgets), "a stream is no proof");
+    streams.comparison = Comparison::Same;
+    receives(&mut streams, None);
     assert!(streams.pass_time(CYCLE, forgets));
     assert!(!streams.machine.effective_tags().nofailover());
 

@@ -27,8 +27,10 @@ use crate::situation::{Situation, StoreView};
 use crate::{follow, lost_wal, promotion};
 
 pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
+    let is_unverified = s.memory.divergence.withholds_archive();
     let StoreView::Seen(cluster) = s.store else {
         return StartOptions {
+            is_unverified,
             keeps_restore: restore::is_restore(s),
             skips_archive: s.memory.upgrade.withholds_archive,
             ..StartOptions::default()
@@ -36,6 +38,7 @@ pub(crate) fn start_options(s: &Situation<'_>) -> StartOptions {
     };
     let leader_timeline = follow::primary_timeline(cluster).filter(|_| !cluster.is_led_by(s.me()));
     StartOptions {
+        is_unverified,
         leader_timeline,
         last_position: last_position(s, cluster).filter(|_| leader_timeline.is_none()),
         keeps_restore: restore::is_kept(s, cluster),

@@ -162,6 +162,7 @@ fn crash_recovery(
             || released_at.is_some_and(|at| s.now.since(at) < PROMOTION_TIMEOUT);
         match s.memory.divergence.state() {
             RewindState::NotNeeded => return None,
+            _ if s.memory.divergence.is_unverifiable() => return None,
             RewindState::Initial | RewindState::Check { undecided: None } if may_compare => {
                 if let Some(step) = rewind::decide(s, cluster, why) {
                     return Some(step);

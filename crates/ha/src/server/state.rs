@@ -62,4 +62,6 @@ pub struct StartOptions {
     pub keeps_restore: bool,
     /// Start without `restore_command`.
     pub skips_archive: bool,
+    /// Withhold `restore_command` until the WAL has matched the primary's.
+    pub is_unverified: bool,
 }

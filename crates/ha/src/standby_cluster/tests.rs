@@ -280,6 +280,30 @@ fn divergence_compare_with_the_remote_primary() {
 }
 
 #[test]
+fn divergence_compare_before_a_former_primary_connects() {
+    let former = |world: World, is_paused| {
+        world.with(|w| {
+            w.memory.divergence.set_former_primary();
+            w.global.pause = is_paused;
+        })
+    };
+    for is_paused in [false, true] {
+        let step = former(leading(), is_paused).step();
+        assert_eq!(remote(&step).connection, None);
+        let step = former(standby("pg2"), is_paused).step();
+        assert_eq!(*target(&step), Upstream::Nobody);
+        let idle = former(leading(), is_paused).with(|w| w.wal().receiver = None);
+        assert_matches!(idle.step(), Step::StartJob(Job::CheckDivergence { .. }));
+    }
+    // Without a server to compare with, the member would wait for ever.
+    let archive_only = former(standby("pg2"), false).with(|w| {
+        w.global.standby_cluster = Some(StandbyCluster::default());
+        w.memory.follow.configured = None;
+    });
+    assert_matches!(target(&archive_only.step()), Upstream::Member { .. });
+}
+
+#[test]
 fn divergence_unrepairable_in_a_standby_cluster() {
     let world = standby("pg2").stopped(ControlState::ShutDown).with(|w| {
         w.local.use_pg_rewind = false;

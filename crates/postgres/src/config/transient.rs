@@ -1,5 +1,5 @@
 //! Settings that follow the state of the cluster. They exist only in the agent's memory, so the next agent, and the next start of a
-//! standby, write the configuration file without them.
+//! standby, write the configuration file without them, unless they are set again.
 
 use std::io::Write;
 use std::time::Duration;
@@ -16,6 +16,13 @@ const RELOADS_RESTORE_COMMAND: u32 = 14;
 /// The value of `wal_keep_size` or `wal_keep_segments` with which a checkpoint removes no WAL.
 const ALL_WAL: &str = "1000000000";
 
+/// The last line of the configuration file while [`TransientSettings::is_unverified`] is set.
+const UNVERIFIED: &str = "restore_command = '' # until the WAL has matched the primary's\n";
+
+/// The `restore_command` of a running server's files, even if a later line withholds it.
+const COMMAND_IN_FILES: &str = "SELECT setting FROM pg_catalog.pg_file_settings \
+     WHERE pg_catalog.lower(name) = 'restore_command' AND setting <> '' ORDER BY seqno DESC LIMIT 1";
+
 /// Time between two checks whether a reload is in effect. A stop waits for the result.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -24,6 +31,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(2);
 pub struct TransientSettings {
     /// The standby does not call `restore_command`. Has no effect before PostgreSQL 14.
     pub withholds_archive: bool,
+    /// The standby does not call `restore_command`, because the archive's WAL may not continue its own. Unlike the other settings, this one
+    /// also applies to a start.
+    pub is_unverified: bool,
     /// The default of `synchronized_standby_slots`. Must be empty before PostgreSQL 17.
     pub standby_slots: Vec<String>,
 }
@@ -40,9 +50,10 @@ impl TransientSettings {
 
     /// Returns the end of the configuration file. Because of its comment, the line is not read as a part of the recovery section.
     pub(crate) fn last_lines(&self) -> &'static str {
-        match self.withholds_archive {
-            true => "restore_command = '' # until the failover has ended\n",
-            false => "",
+        match (self.is_unverified, self.withholds_archive) {
+            (true, _) => UNVERIFIED,
+            (false, true) => "restore_command = '' # until the failover has ended\n",
+            (false, false) => "",
         }
     }
 }
@@ -72,6 +83,35 @@ impl Server {
         let result = applied.await;
         self.memory(|memory| memory.transient_has_failed |= result.is_err());
         result
+    }
+
+    /// Sets [`TransientSettings::is_unverified`] for the next start.
+    pub fn start_unverified(&self, is_unverified: bool) {
+        self.memory(|memory| memory.transient.is_unverified = is_unverified);
+    }
+
+    /// Returns `restore_command` for the agent's own use, even if it is withheld from an unverified standby.
+    pub(crate) async fn withheld_restore_command(
+        &self,
+        deadline: Instant,
+    ) -> Result<String, Error> {
+        if !self.process(deadline).await?.is_alive() {
+            self.return_restore_command(deadline).await?;
+        } else if self.memory(|memory| memory.transient.is_unverified) {
+            let rows = self.query(COMMAND_IN_FILES, deadline).await?;
+            return Ok(rows
+                .first()
+                .and_then(|row| row.get(0))
+                .unwrap_or_default()
+                .into());
+        }
+        self.value_after_start("restore_command", deadline).await
+    }
+
+    /// Returns `restore_command` to the files of a stopped server, in which pg_rewind looks for it. The next start decides again.
+    pub(crate) async fn return_restore_command(&self, deadline: Instant) -> Result<(), Error> {
+        self.start_unverified(false);
+        self.remove_line(UNVERIFIED.into(), deadline).await
     }
 
     /// Keeps the next fast shutdown from removing WAL. A primary that may have been replaced needs that: pg_rewind reads all WAL since the
@@ -127,10 +167,17 @@ impl Server {
             return Ok(());
         };
         self.memory(|memory| memory.keeps_wal = false);
+        self.remove_line(line, deadline).await
+    }
+
+    async fn remove_line(&self, line: String, deadline: Instant) -> Result<(), Error> {
         let settings = self.settings();
         self.disk("writing the configuration file", deadline, move || {
             let path = settings.config_file();
             let text = std::fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+            if !text.contains(&line) {
+                return Ok(());
+            }
             write_if_changed(&path, text.replace(&line, ""), mode_of(&settings, &path)).map(drop)
         })
         .await

@@ -66,8 +66,8 @@ impl Server {
                 self.written_rows(major, deadline).await?
             }
         };
-        if self.memory(|memory| memory.transient.withholds_archive) {
-            // The command that returns after the failover counts.
+        if self.memory(|memory| !memory.transient.last_lines().is_empty()) {
+            // The command that returns afterwards counts.
             let is_command = |row: &SettingRow| row.name == "restore_command";
             let written = self.written_rows(major, deadline).await?;
             actual.retain(|row| !is_command(row));

@@ -3,132 +3,90 @@
 //! A restore to a time before a change of timeline gives a history whose positions go backwards. pg_rewind takes each line as it is.
 //! Two servers that were promoted at the same position have equal histories, so pg_rewind assumes a later fork than the real one.
 
-use primacy_model::{Lsn, Timeline, chain};
+use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
 use super::QUERIES_TIMEOUT;
-use crate::wal::divergence::LocalPosition;
-use crate::wal::history::end_of;
-use crate::wal::same_wal::OtherWal;
+use crate::wal::history::{Lineage, OPEN, end_of, fork, lineage};
+use crate::wal::same_wal::{CHECKSUM_BYTES, Content};
 use crate::{Conninfo, Error, HistoryLine, OperationLimit, Server};
 
-impl Server {
-    /// Returns whether pg_rewind may miss changes of the local data. `theirs` is the history of the source's timeline `current`.
-    pub(super) async fn misleads_rewind(
-        &self,
-        theirs: &[HistoryLine],
-        current: Timeline,
-        deadline: Instant,
-    ) -> Result<bool, Error> {
-        let (mine, own) = self.own_history(deadline).await?;
-        Ok(mislead((&mine, own), (theirs, current)))
-    }
+/// What the histories of the stopped server and of the source show.
+pub(super) struct Histories {
+    mine: Lineage,
+    pub(super) theirs: Lineage,
+    /// pg_rewind may miss changes of the local data.
+    pub(super) mislead: bool,
+    /// The last timeline that both servers seem to share.
+    pub(super) shared: Timeline,
+    /// The end of the local WAL that pg_rewind keeps.
+    pub(super) kept_end: Lsn,
+    /// The local WAL continues after that.
+    pub(super) is_beyond_fork: bool,
+}
 
-    /// Returns the timeline of the assumed fork if the WAL before it differs already. The source is on the timeline `current`.
-    ///
-    /// If neither the source nor the archive has that WAL, the rewind is not refused: the rewound server would lack it too, unless the fork
-    /// lies exactly between two segments.
-    pub(super) async fn timeline_with_earlier_fork(
+impl Histories {
+    /// Returns the local timeline.
+    pub(super) fn own(&self) -> Timeline {
+        self.mine.last().map_or(self.shared, |it| it.0)
+    }
+}
+
+impl Server {
+    pub(super) async fn read_histories(
         &self,
         source: &Conninfo,
-        theirs: &[HistoryLine],
-        current: Timeline,
-        until: &OperationLimit,
-    ) -> Result<Option<Timeline>, Error> {
-        let soon = || until.deadline.min(Instant::now() + QUERIES_TIMEOUT);
-        let (mine, own) = self.own_history(soon()).await?;
-        let Some(fork) = assumed_fork((&mine, own), (theirs, current)) else {
-            return Ok(None);
-        };
-        // A promotion copies the segment to the new timeline, and may rename the original.
-        let timelines = mine.iter().map(|it| it.timeline).chain([own]);
-        let timelines = Vec::from_iter(timelines.filter(|it| *it >= fork.timeline).rev());
-        let session = self.connect_primary(source, soon()).await?;
-        let primary = OtherWal::Primary(&session, fork.timeline..=current);
-        let mut is_same = self
-            .has_same_wal_before(fork, &timelines, &primary, soon())
-            .await?;
-        // No promotion creates the first timeline.
-        if is_same.is_none() && fork.timeline > Timeline(1) {
-            let last = Lsn(fork.switch_lsn.0.saturating_sub(1));
-            match self
-                .fetch_segment_of_source(theirs, current, last, until)
-                .await
-            {
-                Ok(Some((_directory, path))) => {
-                    let fetched = OtherWal::Fetched(&path);
-                    is_same = self
-                        .has_same_wal_before(fork, &timelines, &fetched, soon())
-                        .await?;
-                }
-                Ok(None) => {}
-                Err(error) if error.is_cancelled() => return Err(error),
-                Err(error) => tracing::warn!(
-                    "cannot fetch removed WAL from the archive: {}",
-                    chain(&error)
-                ),
-            }
-        }
-        Ok((is_same == Some(false)).then_some(fork.timeline))
-    }
-
-    /// Compares the segment of the fork, on the first of the local `timelines` that permits it.
-    async fn has_same_wal_before(
-        &self,
-        fork: &HistoryLine,
-        timelines: &[Timeline],
-        other: &OtherWal<'_>,
         deadline: Instant,
-    ) -> Result<Option<bool>, Error> {
-        for &timeline in timelines {
-            let local = LocalPosition {
-                timeline,
-                lsn: fork.switch_lsn,
-                in_recovery: true,
-            };
-            if let Some(is_same) = self.has_same_wal(local, other, deadline).await? {
-                return Ok(Some(is_same));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the history of the local timeline, and that timeline.
-    async fn own_history(&self, deadline: Instant) -> Result<(Vec<HistoryLine>, Timeline), Error> {
+    ) -> Result<Histories, Error> {
+        let source = self.open_source(source, deadline).await?;
         let control = self.control_file(deadline).await?.data;
         let own = control
             .checkpoint_timeline
             .max(control.min_recovery_timeline);
         let own = own.unwrap_or(Timeline(1));
+        let end = (control.min_recovery_lsn).max(Lsn(control.checkpoint_lsn.0 + CHECKSUM_BYTES));
         // pg_rewind reports a history that it cannot read.
-        let mine = self.local_history(own, deadline).await.ok().flatten();
-        Ok((mine.map(|it| it.0).unwrap_or_default(), own))
+        let history = self.ancestors(own, deadline).await.unwrap_or_default();
+        let mine = lineage(&history, own);
+        let (shared, at) = fork(&mine, &source.lineage).unwrap_or((own, Lsn::ZERO));
+        Ok(Histories {
+            mislead: mislead((&history, own), (&source.history, source.identity.timeline)),
+            mine,
+            theirs: source.lineage,
+            shared,
+            kept_end: end.min(at),
+            is_beyond_fork: shared != own || end > at,
+        })
+    }
+
+    /// Compares the WAL that pg_rewind keeps with the source's.
+    pub(super) async fn compare_kept_wal(
+        &self,
+        histories: &Histories,
+        source: &Conninfo,
+        until: &OperationLimit,
+    ) -> Result<Content, Error> {
+        let deadline = until.deadline.min(Instant::now() + QUERIES_TIMEOUT);
+        let mut source = self.open_source(source, deadline).await?;
+        self.compare_content(&histories.mine, histories.kept_end, &mut source, until)
+            .await
     }
 }
 
 /// The history of a timeline, and that timeline.
-type Lineage<'a> = (&'a [HistoryLine], Timeline);
+type History<'a> = (&'a [HistoryLine], Timeline);
 
-/// Returns the position at which pg_rewind assumes the fork.
-fn assumed_fork<'a>(
-    (mine, own): Lineage<'a>,
-    (theirs, current): Lineage<'a>,
-) -> Option<&'a HistoryLine> {
-    let is_same = |(a, b): &(&HistoryLine, &HistoryLine)| {
-        (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn)
+/// Returns the line at which pg_rewind assumes the fork.
+fn assumed_fork<'a>(mine: History<'a>, theirs: History<'a>) -> Option<&'a HistoryLine> {
+    let end = |line: &HistoryLine| (line.timeline, line.switch_lsn);
+    let as_written = |(lines, current): History<'_>| {
+        Vec::from_iter(lines.iter().map(end).chain([(current, OPEN)]))
     };
-    let shared = mine.iter().zip(theirs).take_while(is_same).count();
-    let timeline = mine.get(shared).map_or(own, |it| it.timeline);
-    // If the two timelines differ, the fork is the end of their parent.
-    let index = match theirs.get(shared).map_or(current, |it| it.timeline) == timeline {
-        true => shared,
-        false => shared.saturating_sub(1),
-    };
-    let lines = [mine.get(index), theirs.get(index)].into_iter().flatten();
-    lines.min_by_key(|it| it.switch_lsn)
+    let assumed = fork(&as_written(mine), &as_written(theirs))?;
+    (mine.0.iter().chain(theirs.0)).find(|line| end(line) == assumed)
 }
 
-fn mislead((mine, own): Lineage<'_>, (theirs, current): Lineage<'_>) -> bool {
+fn mislead((mine, own): History<'_>, (theirs, current): History<'_>) -> bool {
     let Some(fork) = assumed_fork((mine, own), (theirs, current)) else {
         return false;
     };

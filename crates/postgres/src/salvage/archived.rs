@@ -9,17 +9,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use primacy_model::{Lsn, Timeline};
+use primacy_model::Lsn;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::fork::by_history;
 use super::records::Record;
-use super::segments::{OPEN, Segments, lineage};
+use super::segments::Segments;
 use crate::archive::run_restore_command;
 use crate::config::files::data_file_mode;
+use crate::wal::history::{Lineage, OPEN, fork, timeline_of_segment};
 use crate::wal::pages::begins_at;
-use crate::{Error, HistoryLine, OperationLimit, Server};
+use crate::wal::segment_name;
+use crate::{Error, OperationLimit, Server};
 
 /// Maximum time to fetch one segment. It allows for a tool's own retries.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
@@ -32,16 +33,13 @@ impl Server {
     /// Fetches the WAL that a rewind to a source with this history reads.
     pub(crate) async fn fetch_wal_for_rewind(
         &self,
-        history: &[HistoryLine],
-        timeline: Timeline,
+        source: &Lineage,
         until: &OperationLimit,
     ) -> Result<(), Error> {
         let control = self.control_file(until.deadline).await?;
         let mut segments = self.segments(&control, until.deadline).await?;
-        match by_history(&segments.lineage, &lineage(history, timeline)) {
-            Some(fork) if fork.lsn != OPEN => {
-                self.fetch_removed_wal(&mut segments, fork.lsn, until).await
-            }
+        match fork(&segments.lineage, source) {
+            Some((_, at)) if at != OPEN => self.fetch_removed_wal(&mut segments, at, until).await,
             _ => Ok(()),
         }
     }
@@ -49,25 +47,23 @@ impl Server {
     /// Fetches the segment of this position in a source's history into a temporary directory, if there is a `restore_command`.
     pub(crate) async fn fetch_segment_of_source(
         &self,
-        history: &[HistoryLine],
-        timeline: Timeline,
+        source: &Lineage,
         position: Lsn,
+        size: u64,
         until: &OperationLimit,
     ) -> Result<Option<(TempDir, PathBuf)>, Error> {
         let Some(command) = self.command_to_fetch(until).await else {
             return Ok(None);
         };
-        let control = self.control_file(until.deadline).await?;
-        let mut segments = self.segments(&control, until.deadline).await?;
-        segments.lineage = lineage(history, timeline);
-        let number = position.0 / segments.size;
-        self.download(&command, &segments, number, until)
+        let timeline = timeline_of_segment(source, position, size);
+        let name = format!("{:08X}{}", timeline.0, segment_name(position, size));
+        self.download(&command, name, position.0 / size, size, until)
             .await
             .map(Some)
     }
 
     async fn command_to_fetch(&self, until: &OperationLimit) -> Option<String> {
-        let configured = self.value_after_start("restore_command", until.deadline);
+        let configured = self.withheld_restore_command(until.deadline);
         Some(self.restore_command(&configured.await.unwrap_or_default()))
             .filter(|it| !it.is_empty())
     }
@@ -126,7 +122,8 @@ impl Server {
         {
             return Ok(());
         }
-        let (directory, fetched) = self.download(command, segments, number, until).await?;
+        let fetched = self.download(command, segments.name(number), number, segments.size, until);
+        let (directory, fetched) = fetched.await?;
         let finish = move |data_dir: &Path| {
             let result = install(&fetched, &target, data_file_mode(data_dir));
             drop(directory);
@@ -140,15 +137,15 @@ impl Server {
     async fn download(
         &self,
         command: &str,
-        segments: &Segments,
+        name: String,
         number: u64,
+        size: u64,
         until: &OperationLimit,
     ) -> Result<(TempDir, PathBuf), Error> {
         let until = &OperationLimit {
             deadline: until.deadline.min(Instant::now() + FETCH_TIMEOUT),
             cancel: until.cancel.clone(),
         };
-        let (name, size) = (segments.name(number), segments.size);
         // A container may have no writable directory for temporary files.
         let prepare = |data_dir: &Path| {
             tempfile::tempdir()

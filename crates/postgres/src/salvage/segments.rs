@@ -14,21 +14,12 @@ use tokio::time::Instant;
 
 use super::records::Record;
 use crate::process::command::Run;
+use crate::wal::history::{Lineage, lineage, timeline_of_segment};
 use crate::wal::{last_valid, segment_name};
-use crate::{ControlFile, Error, HistoryLine, OperationLimit, Server};
+use crate::{ControlFile, Error, OperationLimit, Server};
 
-/// The end of a timeline that has not ended.
-pub(super) const OPEN: Lsn = Lsn(u64::MAX);
 /// The offset in a segment of the position at which it begins.
 const POSITION_OFFSET: u64 = 8;
-
-/// The timelines of one server with their ends, oldest first.
-pub(super) type Lineage = Vec<(Timeline, Lsn)>;
-
-pub(super) fn lineage(history: &[HistoryLine], current: Timeline) -> Lineage {
-    let ended = crate::wal::history::ends(history).into_iter();
-    ended.chain([(current, OPEN)]).collect()
-}
 
 /// The last segments of the local WAL that follow each other without a hole.
 #[derive(Clone)]
@@ -41,13 +32,10 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// Returns the name of a segment. The one in which a timeline ends is complete only on the next timeline.
+    /// Returns the name of a segment.
     pub(super) fn name(&self, number: u64) -> String {
-        let end = Lsn((number + 1) * self.size);
-        let (timeline, _) = (self.lineage.iter())
-            .find(|(_, left)| *left >= end)
-            .unwrap_or(&(Timeline(0), OPEN));
-        self.name_on(*timeline, number)
+        let timeline = timeline_of_segment(&self.lineage, Lsn(number * self.size), self.size);
+        self.name_on(timeline, number)
     }
 
     pub(super) fn name_on(&self, timeline: Timeline, number: u64) -> String {
@@ -123,11 +111,11 @@ impl Server {
         let (size, timeline) = size.zip(timeline).ok_or_else(|| {
             Error::NotPossible("the control file has no timeline or no segment size".into())
         })?;
-        let history = self.local_history(timeline, deadline).await?;
+        let history = self.ancestors(timeline, deadline).await?;
         let unlisted = Segments {
             directory: self.settings().data_dir.join("pg_wal"),
             size,
-            lineage: lineage(&history.map(|it| it.0).unwrap_or_default(), timeline),
+            lineage: lineage(&history, timeline),
             first: 0,
             last: 0,
         };

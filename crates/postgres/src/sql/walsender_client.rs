@@ -38,7 +38,10 @@ pub struct SystemIdentity {
     pub lsn: Lsn,
 }
 
-/// A connection in physical replication mode, used for commands but not for streaming WAL.
+/// The bytes before the WAL in a message of a walsender: its type, two positions, and a time.
+const WAL_MESSAGE_HEADER: usize = 25;
+
+/// A connection in physical replication mode, used for commands and for short reads of WAL.
 pub struct WalsenderClient {
     stream: Box<dyn Duplex>,
     buffer: BytesMut,
@@ -209,26 +212,88 @@ impl WalsenderClient {
         .await
     }
 
+    /// Reads WAL that the server has flushed, from its files of this timeline. Returns `None` if it has removed them.
+    ///
+    /// The request uses no slot and confirms nothing, so the server never takes it for a synchronous standby.
+    pub(crate) async fn read_wal(
+        &mut self,
+        range: Range<Lsn>,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let length = range.end.0.saturating_sub(range.start.0) as usize;
+        if length == 0 {
+            return Ok(Some(Vec::new()));
+        }
+        let sql = format!(
+            "START_REPLICATION PHYSICAL {} TIMELINE {}",
+            range.start, timeline.0
+        );
+        self.bounded(deadline, async |client| {
+            client.send_query(&sql).await?;
+            client.receive_wal(length).await
+        })
+        .await
+    }
+
+    async fn receive_wal(&mut self, length: usize) -> Result<Option<Vec<u8>>, Error> {
+        let mut wal = Vec::new();
+        while wal.len() < length {
+            match self.receive().await? {
+                Message::CopyData(body) if body.data().first() == Some(&b'w') => {
+                    wal.extend(body.data().get(WAL_MESSAGE_HEADER..).unwrap_or_default());
+                }
+                Message::CopyDone => return Err(self.unexpected("it ended the WAL early")),
+                // PostgreSQL does not always give a removed file the same SQLSTATE.
+                Message::ErrorResponse(body) => {
+                    return match self.refused(&body) {
+                        (error, true) => Err(error),
+                        (error, false) => {
+                            tracing::info!("{error}");
+                            self.answer().await.map(|_| None)
+                        }
+                    };
+                }
+                _ => {}
+            }
+        }
+        wal.truncate(length);
+        let mut packet = BytesMut::new();
+        frontend::copy_done(&mut packet);
+        self.send(&packet).await?;
+        match self.answer().await {
+            // A refusal concerns later WAL.
+            Ok(_) | Err(Error::Refused { .. }) => Ok(Some(wal)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes a complete CopyBothResponse from the buffer, because the parser does not know that message. Returns whether there was one.
+    fn skip_copy_both(&mut self) -> bool {
+        let [b'W', a, b, c, d, ..] = self.buffer[..] else {
+            return false;
+        };
+        let length = u32::from_be_bytes([a, b, c, d]) as usize;
+        let is_complete = self.buffer.len() > length;
+        if is_complete {
+            self.buffer.advance(length + 1);
+        }
+        is_complete
+    }
+
     /// Waits for WAL or an error. At the end of the server's WAL, it is enough that the server accepts the request.
     async fn first_wal(&mut self, is_at_end: bool) -> Result<(), Error> {
         loop {
-            match self.buffer.first() {
+            match self.buffer.first().copied() {
                 Some(b'E') => {
                     return match self.receive().await? {
                         Message::ErrorResponse(body) => Err(self.refused(&body).0),
                         _ => Ok(()),
                     };
                 }
-                // CopyBothResponse comes before the server looks for the WAL. The parser does not know it.
+                // CopyBothResponse comes before the server looks for the WAL.
                 Some(b'W') if is_at_end => return Ok(()),
-                Some(b'W') if self.buffer.len() >= 5 => {
-                    let length = self.buffer[1..5].iter();
-                    let length = length.fold(0, |length, byte| length << 8 | usize::from(*byte));
-                    if self.buffer.len() > length {
-                        self.buffer.advance(length + 1);
-                        continue;
-                    }
-                }
+                Some(b'W') if self.skip_copy_both() => continue,
                 None | Some(b'W') => {}
                 Some(_) => return Ok(()),
             }
@@ -396,10 +461,13 @@ impl WalsenderClient {
 
     async fn receive(&mut self) -> Result<Message, Error> {
         loop {
-            match Message::parse(&mut self.buffer) {
-                Ok(Some(message)) => return Ok(message),
-                Ok(None) => {}
-                Err(error) => return Err(self.unexpected(error)),
+            self.skip_copy_both();
+            if self.buffer.first() != Some(&b'W') {
+                match Message::parse(&mut self.buffer) {
+                    Ok(Some(message)) => return Ok(message),
+                    Ok(None) => {}
+                    Err(error) => return Err(self.unexpected(error)),
+                }
             }
             if self.buffer.len() > MESSAGE_LIMIT {
                 return Err(self.unexpected("it sent a message that is too long"));

@@ -13,12 +13,12 @@ use crate::sql::connection::Connection;
 use crate::sql::conninfo::Conninfo;
 use crate::sql::session::readiness;
 use crate::sql::walsender_client::WalsenderClient;
-use crate::wal::history::{HistoryLine, end_of, parse_history};
-use crate::wal::same_wal::OtherWal;
-use crate::{Error, Server};
+use crate::wal::history::{Lineage, fork, lineage};
+use crate::wal::same_wal::{Content, WalSource};
+use crate::{Error, OperationLimit, Server};
 
-/// The timeline that initdb creates. It has no history file.
-const FIRST_TIMELINE: Timeline = Timeline(1);
+/// Additional time for a comparison that needs a WAL file from the archive. The member takes no other step meanwhile.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to read the WAL that a standby has not replayed. It covers about a gigabyte, and a later attempt has less left to read.
 const WAL_READ_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -37,72 +37,29 @@ pub struct LocalPosition {
 pub enum Divergence {
     /// The server must be rewound or reinitialized.
     Diverged,
-    /// The server can follow the primary. A stopped standby may have more WAL than was compared.
+    /// The server can follow the primary. A stopped standby may have more WAL than was compared, so it must be compared again after replay.
     Same,
     /// All WAL in the files of a crashed primary, or of a standby that accepts no connections, is the primary's.
     SameToEnd,
+    /// The histories fit, but no record could be compared, because this server or the primary and its archive lack the WAL.
+    Unverifiable,
     /// The primary has this system identifier, which is not the local one.
     OtherSystem(SystemIdentifier),
     /// Unknown at present; retry later.
     Undecided,
 }
 
-/// The WAL position and the history of a primary.
-#[derive(Clone, Copy, Debug)]
-pub struct PrimaryPosition<'a> {
-    pub timeline: Timeline,
-    /// The WAL insert position, read after the local position.
-    pub inserted: Lsn,
-    /// The timeline history, or `None` if it could not be fetched.
-    pub history: Option<&'a [HistoryLine]>,
+/// The server with which the local WAL is compared.
+struct Upstream {
+    conninfo: Conninfo,
+    wal: WalSource,
+    /// A standby may lag, so it can confirm the local WAL, but cannot show a divergence.
+    is_primary: bool,
 }
 
-/// Decides whether the local WAL is part of the primary's. `local_history` is the history of the local timeline, if its file exists.
-/// `checkpoint_end` is the end of a former primary's shutdown checkpoint record, if it is known and no WAL follows it.
-///
-/// Two members that are promoted independently from the same timeline choose the same new timeline number. Therefore the two histories must
-/// agree on every switch point that they share, and on the primary's timeline the local position must not be ahead. Otherwise PostgreSQL
-/// would refuse to stream, or would stream incompatible WAL.
-pub fn divergence(
-    local: LocalPosition,
-    local_history: Option<&[HistoryLine]>,
-    primary: PrimaryPosition<'_>,
-    checkpoint_end: Option<Lsn>,
-) -> Divergence {
-    let diverged = |diverged: bool| {
-        if diverged {
-            Divergence::Diverged
-        } else {
-            Divergence::Same
-        }
-    };
-    if local.timeline > primary.timeline {
-        return Divergence::Diverged;
-    }
-    let left_at = |history: &[HistoryLine], timeline: Timeline| {
-        let line = history.iter().find(|line| line.timeline == timeline);
-        line.map(|line| line.switch_lsn)
-    };
-    if let (Some(mine), Some(theirs)) = (local_history, primary.history)
-        && mine
-            .iter()
-            .any(|line| left_at(theirs, line.timeline) != Some(line.switch_lsn))
-    {
-        return Divergence::Diverged;
-    }
-    if local.timeline == primary.timeline {
-        return diverged(local.lsn > primary.inserted);
-    }
-    let Some(history) = primary.history else {
-        return Divergence::Same;
-    };
-    match end_of(history, local.timeline) {
-        Some(switch) => diverged(match local.in_recovery {
-            true => local.lsn > switch,
-            false => local.lsn >= switch || checkpoint_end != Some(switch),
-        }),
-        None => Divergence::Diverged,
-    }
+/// Returns whether the histories alone show that the local WAL is not part of the other server's.
+fn leaves_history(local: LocalPosition, mine: &Lineage, theirs: &Lineage) -> bool {
+    fork(mine, theirs).is_none_or(|(timeline, at)| timeline != local.timeline || local.lsn > at)
 }
 
 impl Server {
@@ -209,17 +166,38 @@ impl Server {
         client.identify_system(deadline).await
     }
 
-    /// Compares this server with a primary.
+    /// Compares this server with a primary. A slow archive may delay the result beyond the deadline.
     pub async fn check_divergence(&self, primary: &Conninfo, deadline: Instant) -> Divergence {
+        self.check_against(primary, false, deadline).await
+    }
+
+    /// Compares this server with the upstream of a standby cluster, which may be a standby itself.
+    pub async fn check_remote_divergence(
+        &self,
+        remote: &Conninfo,
+        deadline: Instant,
+    ) -> Divergence {
+        self.check_against(remote, true, deadline).await
+    }
+
+    async fn check_against(
+        &self,
+        hosts: &Conninfo,
+        allows_standby: bool,
+        deadline: Instant,
+    ) -> Divergence {
+        // The upstream's position must be read after the local one.
+        let upstream = Box::pin(self.find_upstream(hosts, allows_standby, deadline));
+        let until = OperationLimit::deadline(deadline + ARCHIVE_TIMEOUT);
         let compared = async {
             let postmaster = self.process(deadline).await?.postmaster();
             if postmaster.is_none()
                 || readiness(&self.settings(), deadline).await != Readiness::Accepting
             {
-                return self.compare_files(postmaster, primary, deadline).await;
+                return Box::pin(self.compare_files(postmaster, upstream, deadline, &until)).await;
             }
             match self.local_position(deadline).await {
-                Some(local) => self.compare(local, primary, deadline).await,
+                Some(local) => self.compare(local, &mut upstream.await?, &until).await,
                 None => Ok(Divergence::Undecided),
             }
         };
@@ -255,8 +233,9 @@ impl Server {
     async fn compare_files(
         &self,
         postmaster: Option<PostmasterIdentity>,
-        primary: &Conninfo,
+        upstream: impl Future<Output = Result<Upstream, Error>>,
         deadline: Instant,
+        until: &OperationLimit,
     ) -> Result<Divergence, Error> {
         if postmaster.is_some_and(|postmaster| self.receives_wal(postmaster)) {
             return Ok(Divergence::Undecided);
@@ -268,53 +247,61 @@ impl Server {
         let Some(start) = recorded.or(backup.await?) else {
             return match is_running {
                 true => Ok(Divergence::Undecided),
-                false => self.compare_crashed(primary, deadline).await,
+                false => self.compare_crashed(upstream, deadline, until).await,
             };
         };
-        let at_start = self.compare(start, primary, deadline).await?;
-        // pg_rewind cannot work on a base backup that has never run, and the start of a backup is no position of its data.
-        let otherwise = match (recorded, &at_start) {
-            (Some(_), Divergence::Same) if is_running => Divergence::Undecided,
-            (None, _) if !is_running || at_start == Divergence::Same => Divergence::Undecided,
-            _ => at_start.clone(),
-        };
-        if at_start != Divergence::Same {
-            return Ok(otherwise);
-        }
-        let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
-        let end = match self.end_of_wal(start, limit).await {
-            Ok(end) => end,
-            Err(error) => {
-                tracing::info!("{error}");
-                return Ok(otherwise);
+        let state = self.control_file(deadline).await?.data.state;
+        let is_stopped_primary = !is_running && state == ControlState::ShutDown;
+        let mut upstream = upstream.await?;
+        let mine = lineage(
+            &self.ancestors(start.timeline, deadline).await?,
+            start.timeline,
+        );
+        if !leaves_history(start, &mine, &upstream.wal.lineage) {
+            let limit = deadline.min(Instant::now() + WAL_READ_TIMEOUT);
+            match self.end_of_wal(start, limit).await {
+                Ok(end) => match self.compare(end.position, &mut upstream, until).await? {
+                    Divergence::Same => return Ok(Divergence::SameToEnd),
+                    Divergence::Unverifiable => return Ok(Divergence::Unverifiable),
+                    // pg_rewind sees only WAL that was replayed, so a stopped standby must run first.
+                    Divergence::Diverged
+                        if is_running && end.is_reached
+                            || is_stopped_primary && end.position.timeline == start.timeline =>
+                    {
+                        return Ok(Divergence::Diverged);
+                    }
+                    _ => {}
+                },
+                Err(error) => tracing::info!("{error}"),
             }
-        };
-        let at_end = match end.position == start {
-            true => at_start,
-            false => self.compare(end.position, primary, deadline).await?,
-        };
-        Ok(match at_end {
-            Divergence::Same => Divergence::SameToEnd,
-            // pg_rewind sees only WAL that was replayed, so a stopped standby must run first.
-            Divergence::Diverged if is_running && end.is_reached => Divergence::Diverged,
-            _ => otherwise,
+        }
+        let is_stopped_standby = !is_running && !is_stopped_primary && recorded.is_some();
+        Ok(match self.compare(start, &mut upstream, until).await? {
+            // pg_rewind cannot work on a base backup that has never run, and the start of a backup is no position of its data.
+            Divergence::Diverged if is_running || recorded.is_some() => Divergence::Diverged,
+            Divergence::Same | Divergence::Unverifiable if is_stopped_standby => Divergence::Same,
+            _ => Divergence::Undecided,
         })
     }
 
     /// Finds out whether the primary has all WAL of a former primary that has crashed. Its data then contains no change that the
-    /// primary lacks, because PostgreSQL writes the WAL first. Any other result needs a crash recovery, and is `Undecided`.
+    /// primary lacks, because PostgreSQL writes the WAL first. Other WAL needs a crash recovery first, so the result is `Undecided`.
     async fn compare_crashed(
         &self,
-        primary: &Conninfo,
+        upstream: impl Future<Output = Result<Upstream, Error>>,
         deadline: Instant,
+        until: &OperationLimit,
     ) -> Result<Divergence, Error> {
         let Some(end) = self.end_after_crash(deadline).await? else {
             return Ok(Divergence::Undecided);
         };
-        Ok(match self.compare(end, primary, deadline).await? {
-            Divergence::Same => Divergence::SameToEnd,
-            _ => Divergence::Undecided,
-        })
+        Ok(
+            match self.compare(end, &mut upstream.await?, until).await? {
+                Divergence::Same => Divergence::SameToEnd,
+                Divergence::Unverifiable => Divergence::Unverifiable,
+                _ => Divergence::Undecided,
+            },
+        )
     }
 
     /// Returns where the WAL of a primary that has crashed ends, without a recovery. Its postmaster must have exited. Returns `None` if
@@ -355,99 +342,85 @@ impl Server {
         Ok(Some((start, control.data.checkpoint_lsn)))
     }
 
-    pub(crate) async fn compare(
+    /// Compares the local WAL up to this position: first the histories, and then the content.
+    async fn compare(
         &self,
         local: LocalPosition,
-        primary: &Conninfo,
-        deadline: Instant,
+        upstream: &mut Upstream,
+        until: &OperationLimit,
     ) -> Result<Divergence, Error> {
-        let settings = self.settings();
-        let (primary, session) = match self.find_primary(primary, deadline).await {
-            Ok((primary, session)) => (primary, Ok(session)),
-            Err(error @ Error::NotPossible(_)) => return Err(error),
-            // Members that never use pg_rewind may be allowed to do nothing but replicate.
-            Err(error) => (primary.clone(), Err(error)),
-        };
-        let mut client =
-            WalsenderClient::connect(&primary, &settings.replication, deadline).await?;
-        if let Err(error) = &session
-            && (primary.addresses().len() != 1
-                || client.show("transaction_read_only", deadline).await? != "off")
-        {
-            return Err(Error::NotPossible(error.to_string()));
-        }
-        let identified = self
-            .identify_same_system(&mut client, &primary, deadline)
-            .await?;
-        let theirs = identified.timeline;
+        let (timeline, flushed) = (upstream.wal.identity.timeline, upstream.wal.identity.lsn);
         tracing::info!(
-            "local position: timeline={} lsn={} in_recovery={}, primary timeline={theirs}",
+            "local position: timeline={} lsn={} in_recovery={}, primary timeline={timeline}",
             local.timeline,
             local.lsn,
             local.in_recovery
         );
-        let mut history = None;
-        let mut local_history = None;
-        let mut checkpoint_end = None;
-        if local.timeline <= theirs && theirs > FIRST_TIMELINE {
-            match client.timeline_history(theirs, deadline).await {
-                Ok(text) => history = parse_history(&text).ok(),
-                Err(error) => tracing::warn!("no history of timeline {theirs}: {error}"),
-            }
-            local_history = match self.local_history(local.timeline, deadline).await? {
-                Some((lines, _)) => Some(lines),
-                None if local.timeline == FIRST_TIMELINE => Some(Vec::new()),
-                None => None,
-            };
-        }
-        if local.timeline < theirs && !local.in_recovery {
-            checkpoint_end = self
-                .end_of_checkpoint(local.lsn, local.timeline, deadline)
-                .await;
-        }
-        let inserted = match &session {
-            Ok(session) => {
-                let inserted = "SELECT pg_catalog.pg_current_wal_insert_lsn()";
-                let inserted = session.value(inserted, deadline).await?;
-                inserted.and_then(|text| text.parse().ok())
-            }
-            // The primary may have inserted more than it has flushed. A local position beyond that yields `Undecided` below.
-            Err(_) => Some(identified.lsn.max(local.lsn)),
+        let diverged = match upstream.is_primary {
+            true => Divergence::Diverged,
+            false => Divergence::Undecided,
         };
-        let primary = PrimaryPosition {
-            timeline: theirs,
-            inserted: inserted.ok_or_else(|| Error::NotPossible("it gave no position".into()))?,
-            history: history.as_deref(),
-        };
-        let by_history = divergence(local, local_history.as_deref(), primary, checkpoint_end);
-        if by_history != Divergence::Same {
-            return Ok(by_history);
+        let history = self.ancestors(local.timeline, until.deadline).await?;
+        let mine = lineage(&history, local.timeline);
+        if leaves_history(local, &mine, &upstream.wal.lineage) {
+            return Ok(diverged);
         }
         // A rewound server must replay up to the primary's insert position at the time of the rewind, which may not be flushed yet.
-        // Streaming never gets that far, so only a byte comparison can prove that such WAL is the primary's.
-        let unflushed = local.timeline == theirs && local.lsn > identified.lsn;
-        let same = match &session {
-            Ok(session) => {
-                let primary = OtherWal::Primary(session, local.timeline..=theirs);
-                self.has_same_wal(local, &primary, deadline).await
-            }
-            Err(error) => Err(Error::NotPossible(error.to_string())),
-        };
-        let same = same.unwrap_or_else(|error| {
-            tracing::info!("the WAL itself was not compared: {error}");
-            None
-        });
-        if same == Some(false) {
-            tracing::warn!(
-                "the WAL before {} differs from the primary's: two members created timeline {}",
-                local.lsn,
-                local.timeline
-            );
+        if local.lsn > flushed
+            && let Some(inserted) = self
+                .insert_position(&upstream.conninfo, until.deadline)
+                .await
+            && local.lsn > inserted
+        {
+            return Ok(diverged);
         }
-        Ok(match same {
-            Some(false) => Divergence::Diverged,
-            None if unflushed => Divergence::Undecided,
-            _ => Divergence::Same,
+        let content = self.compare_content(&mine, local.lsn, &mut upstream.wal, until);
+        Ok(match Box::pin(content).await? {
+            Content::Same => Divergence::Same,
+            Content::DiffersAt(at) if at >= flushed => Divergence::Undecided,
+            Content::DiffersAt(_) => {
+                tracing::warn!(
+                    "the WAL before {} differs from the primary's: two members created timeline {}",
+                    local.lsn,
+                    local.timeline
+                );
+                diverged
+            }
+            Content::NotOnSource | Content::NotLocal => Divergence::Unverifiable,
+        })
+    }
+
+    /// Returns the end of the WAL that a primary has not flushed yet. Members that never use pg_rewind may have no login to ask for it.
+    async fn insert_position(&self, primary: &Conninfo, deadline: Instant) -> Option<Lsn> {
+        let session = self.connect_primary(primary, deadline).await;
+        let sql = "SELECT pg_catalog.pg_current_wal_insert_lsn()";
+        session.ok()?.value(sql, deadline).await.ok()??.parse().ok()
+    }
+
+    /// Connects to the first of the hosts that is a primary. With `allows_standby`, any host serves if none is.
+    async fn find_upstream(
+        &self,
+        hosts: &Conninfo,
+        allows_standby: bool,
+        deadline: Instant,
+    ) -> Result<Upstream, Error> {
+        let replication = &self.settings().replication;
+        let attempt = |one: Conninfo, is_primary: bool| async move {
+            let mut client = WalsenderClient::connect(&one, replication, deadline).await?;
+            // `default_transaction_read_only` can make a primary look like a standby.
+            if is_primary && client.show("transaction_read_only", deadline).await? != "off" {
+                self.connect_primary(&one, deadline).await?;
+            }
+            Ok((one, client, is_primary))
+        };
+        let (conninfo, client, is_primary) = match hosts.try_hosts(|it| attempt(it, true)).await {
+            Err(_) if allows_standby => hosts.try_hosts(|it| attempt(it, false)).await?,
+            found => found?,
+        };
+        Ok(Upstream {
+            wal: self.identify_source(client, &conninfo, deadline).await?,
+            conninfo,
+            is_primary,
         })
     }
 
@@ -490,183 +463,51 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parse_history;
 
     #[test]
-    fn divergence_rules() {
-        use Divergence::{Diverged, Same};
-        let line = |timeline, lsn| HistoryLine {
-            timeline: Timeline(timeline),
-            switch_lsn: Lsn(lsn),
-            reason: String::new(),
+    fn the_histories_show_most_divergences() {
+        let of = |text: &str, current| {
+            let history = parse_history(&text.replace(", ", "\n")).unwrap();
+            lineage(&history, Timeline(current))
         };
-        let history = [line(1, 100), line(2, 200), line(4, 400)];
-        for (case, timeline, lsn, in_recovery, primary, known, end, expected) in [
-            ("ahead", 6, 0, true, 5, true, None, Diverged),
-            ("equal", 5, 999, true, 5, true, None, Same),
-            ("equal, former primary", 5, 999, false, 5, true, None, Same),
+        let (first, all) = ("1 0/10", "1 0/10, 2 0/20, 4 0/40");
+        let restored = "1 0/20, 2 0/10, 4 0/40";
+        for (case, mine, timeline, lsn, theirs, expected) in [
             (
-                "standby before the switch",
-                2,
-                150,
+                "a later timeline",
+                "1 0/10, 2 0/20, 4 0/40, 5 0/50",
+                6,
+                0x60,
+                all,
                 true,
-                5,
-                true,
-                None,
-                Same,
             ),
-            ("standby at the switch", 2, 200, true, 5, true, None, Same),
+            ("the same timeline", all, 5, 0x99, all, false),
+            ("no history file", "", 5, 0x99, all, false),
+            ("before the switch", first, 2, 0x15, all, false),
+            ("at the switch", first, 2, 0x20, all, false),
+            ("past the switch", first, 2, 0x21, all, true),
+            ("not an ancestor", "1 0/10, 2 0/20", 3, 0x25, all, true),
             (
-                "standby past the switch",
-                2,
-                201,
-                true,
+                "the parent left elsewhere",
+                "1 0/10, 2 0/20, 4 0/30",
                 5,
+                0x99,
+                all,
                 true,
-                None,
-                Diverged,
             ),
-            (
-                "primary past the switch",
-                2,
-                300,
-                false,
-                5,
-                true,
-                Some(200),
-                Diverged,
-            ),
-            (
-                "primary at the switch",
-                2,
-                200,
-                false,
-                5,
-                true,
-                Some(300),
-                Diverged,
-            ),
-            (
-                "primary whose checkpoint ends at the switch",
-                2,
-                150,
-                false,
-                5,
-                true,
-                Some(200),
-                Same,
-            ),
-            (
-                "primary whose checkpoint ends elsewhere",
-                2,
-                150,
-                false,
-                5,
-                true,
-                Some(180),
-                Diverged,
-            ),
-            (
-                "primary whose checkpoint end is not known",
-                2,
-                150,
-                false,
-                5,
-                true,
-                None,
-                Diverged,
-            ),
-            (
-                "timeline not an ancestor",
-                3,
-                150,
-                true,
-                5,
-                true,
-                None,
-                Diverged,
-            ),
-            ("no line matches", 5, 150, true, 6, true, None, Diverged),
-            ("no history", 2, 150, true, 5, false, None, Same),
+            ("an ancestor left elsewhere", "1 0/9", 2, 0x15, all, true),
+            ("the first timeline", "", 1, 0x5, all, false),
+            ("at the target of a restore", "", 1, 0x10, restored, false),
+            ("discarded by a restore", "", 1, 0x15, restored, true),
         ] {
             let local = LocalPosition {
                 timeline: Timeline(timeline),
                 lsn: Lsn(lsn),
-                in_recovery,
-            };
-            let primary = PrimaryPosition {
-                timeline: Timeline(primary),
-                inserted: Lsn(1_000),
-                history: known.then_some(history.as_slice()),
-            };
-            assert_eq!(
-                divergence(local, None, primary, end.map(Lsn)),
-                expected,
-                "{case}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_restore_discards_wal_from_before_an_earlier_switch() {
-        let history = [(1, 200), (2, 100)].map(|(timeline, lsn)| HistoryLine {
-            timeline: Timeline(timeline),
-            switch_lsn: Lsn(lsn),
-            reason: String::new(),
-        });
-        let primary = PrimaryPosition {
-            timeline: Timeline(3),
-            inserted: Lsn(300),
-            history: Some(&history),
-        };
-        for (lsn, expected) in [(100, Divergence::Same), (150, Divergence::Diverged)] {
-            let local = LocalPosition {
-                timeline: Timeline(1),
-                lsn: Lsn(lsn),
                 in_recovery: true,
             };
-            assert_eq!(divergence(local, None, primary, None), expected);
+            let found = leaves_history(local, &of(mine, timeline), &of(theirs, 5));
+            assert_eq!(found, expected, "{case}");
         }
-    }
-
-    #[test]
-    fn timelines_of_one_number_may_be_two() {
-        let line = |timeline, lsn| HistoryLine {
-            timeline: Timeline(timeline),
-            switch_lsn: Lsn(lsn),
-            reason: String::new(),
-        };
-        let theirs = [line(1, 100), line(2, 200)];
-        let judge = |timeline, lsn, mine: &[HistoryLine]| {
-            let local = LocalPosition {
-                timeline: Timeline(timeline),
-                lsn: Lsn(lsn),
-                in_recovery: true,
-            };
-            let primary = PrimaryPosition {
-                timeline: Timeline(3),
-                inserted: Lsn(300),
-                history: Some(&theirs),
-            };
-            divergence(local, Some(mine), primary, None)
-        };
-        assert_eq!(judge(3, 250, &theirs), Divergence::Same);
-        assert_eq!(
-            judge(3, 301, &theirs),
-            Divergence::Diverged,
-            "more than the primary"
-        );
-        let other = [line(1, 100), line(2, 190)];
-        assert_eq!(
-            judge(3, 250, &other),
-            Divergence::Diverged,
-            "left elsewhere"
-        );
-        assert_eq!(
-            judge(2, 150, &[line(1, 90)]),
-            Divergence::Diverged,
-            "an ancestor left elsewhere"
-        );
-        assert_eq!(judge(2, 150, &[line(1, 100)]), Divergence::Same);
-        assert_eq!(judge(1, 50, &[]), Divergence::Same);
     }
 }

@@ -75,7 +75,10 @@ impl Server {
         }
         self.memory(|memory| memory.fixed_timeline = (chosen != latest).then_some(chosen));
         // The standby may need its archive to become consistent.
-        self.set_transient_settings(TransientSettings::default());
+        self.set_transient_settings(TransientSettings {
+            is_unverified: self.memory(|memory| memory.transient.is_unverified),
+            ..TransientSettings::default()
+        });
         Ok(())
     }
 

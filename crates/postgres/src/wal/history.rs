@@ -1,3 +1,5 @@
+//! Reads timeline histories, and finds where two of them part.
+
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
@@ -68,7 +70,52 @@ pub(crate) fn end_of(history: &[HistoryLine], timeline: Timeline) -> Option<Lsn>
     from_own.map(|it| it.switch_lsn).min()
 }
 
+/// The end of a timeline that has not ended.
+pub(crate) const OPEN: Lsn = Lsn(u64::MAX);
+
+/// The timelines of one server with their ends, oldest first.
+pub(crate) type Lineage = Vec<(Timeline, Lsn)>;
+
+pub(crate) fn lineage(history: &[HistoryLine], current: Timeline) -> Lineage {
+    ends(history).into_iter().chain([(current, OPEN)]).collect()
+}
+
+/// Returns the timeline whose file of this position's segment is complete. The segment in which a timeline ends is complete only on the
+/// next timeline.
+pub(crate) fn timeline_of_segment(lineage: &Lineage, position: Lsn, size: u64) -> Timeline {
+    let end = Lsn((position.0 / size + 1) * size);
+    let found = lineage.iter().find(|(_, left)| *left >= end);
+    found.map_or(Timeline(0), |it| it.0)
+}
+
+/// Returns the last timeline that two servers share, and where the first of them left it. That is [`OPEN`] if neither has. Returns `None`
+/// if they share none, which happens only if the local history file is missing.
+///
+/// The result is the latest possible fork. Two timelines can have the same number and history, which only their content shows.
+pub(crate) fn fork(mine: &Lineage, theirs: &Lineage) -> Option<(Timeline, Lsn)> {
+    let oldest = mine.first()?.0;
+    let theirs = theirs.iter().skip_while(|it| it.0 != oldest);
+    let mut fork = None;
+    for (mine, theirs) in mine.iter().zip(theirs).take_while(|(a, b)| a.0 == b.0) {
+        fork = Some((mine.0, mine.1.min(theirs.1)));
+        if mine.1 != theirs.1 {
+            break;
+        }
+    }
+    fork
+}
+
 impl Server {
+    /// Returns the ancestors of a local timeline. There are none if its history file is missing.
+    pub(crate) async fn ancestors(
+        &self,
+        timeline: Timeline,
+        deadline: Instant,
+    ) -> Result<Vec<HistoryLine>, Error> {
+        let history = self.local_history(timeline, deadline).await?;
+        Ok(history.map(|it| it.0).unwrap_or_default())
+    }
+
     /// The local history file of a timeline with its modification time; `None` when there is none.
     pub async fn local_history(
         &self,
@@ -117,6 +164,22 @@ mod tests {
         assert_eq!(lines[0].reason, "no recovery target specified");
         assert_eq!(lines[1].switch_lsn, Lsn(0x16_B374_D848));
         assert_eq!(parse_history("").unwrap(), []);
+    }
+
+    #[test]
+    fn the_fork_is_where_the_first_server_left_a_shared_timeline() {
+        const O: u64 = OPEN.0;
+        let of = |ends: &[(u32, u64)]| ends.iter().map(|it| (Timeline(it.0), Lsn(it.1))).collect();
+        let fork = |mine, theirs| fork(&of(mine), &of(theirs)).map(|it| (it.0.0, it.1.0));
+        assert_eq!(fork(&[(1, O)], &[(1, 5), (2, 7), (3, O)]), Some((1, 5)));
+        assert_eq!(fork(&[(1, 9), (2, O)], &[(1, 5), (2, O)]), Some((1, 5)));
+        assert_eq!(fork(&[(1, 5), (2, O)], &[(1, 5), (3, O)]), Some((1, 5)));
+        assert_eq!(fork(&[(1, 5), (2, O)], &[(1, O)]), Some((1, 5)));
+        let other_parent = [(1, 5), (2, 7), (3, O)];
+        assert_eq!(fork(&[(1, 5), (3, O)], &other_parent), Some((1, 5)));
+        assert_eq!(fork(&[(1, O)], &[(1, O)]), Some((1, O)));
+        assert_eq!(fork(&[(2, O)], &[(1, 5), (2, O)]), Some((2, O)));
+        assert_eq!(fork(&[(3, O)], &[(1, 5), (2, O)]), None);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +28,19 @@ const PAGE_POSITION: u64 = 8;
 pub(crate) struct Segments {
     files: BTreeMap<String, (Timeline, PathBuf)>,
     size: u64,
+}
+
+/// The sizes of the WAL's units in bytes. Neither is 0.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizes {
+    pub(crate) segment: u64,
+    pub(crate) page: u64,
+}
+
+impl Sizes {
+    pub(crate) fn segment_start(self, position: u64) -> u64 {
+        position - position % self.segment
+    }
 }
 
 /// A segment that PostgreSQL has begun to write.
@@ -59,11 +73,7 @@ impl Segments {
     /// Opens the segment that contains `position`, unless it is missing, new, or recycled.
     pub(crate) fn open(&self, position: u64) -> Option<Segment> {
         let (timeline, path) = self.files.get(&segment_name(Lsn(position), self.size))?;
-        let segment = Segment {
-            file: File::open(path).ok()?,
-            timeline: *timeline,
-            size: self.size,
-        };
+        let segment = Segment::open(path, *timeline, self.size)?;
         segment
             .has_page(position - position % self.size)
             .then_some(segment)
@@ -73,15 +83,40 @@ impl Segments {
     fn end(&self, start: Lsn, page_size: u64) -> Option<(Timeline, Lsn)> {
         let firsts = (start.0 / self.size..).map(|number| number * self.size);
         let (first, segment) = firsts.map_while(|at| Some((at, self.open(at)?))).last()?;
-        let pages: Vec<u64> = (first..first + self.size)
-            .step_by(page_size as usize)
-            .collect();
-        let page = *pages[..pages.partition_point(|page| segment.has_page(*page))].last()?;
+        let page = segment.written_end(first..first + self.size, page_size)? - page_size;
         Some((segment.timeline, Lsn(segment.end_in_page(page, page_size)?)))
     }
 }
 
 impl Segment {
+    pub(crate) fn open(path: &Path, timeline: Timeline, size: u64) -> Option<Segment> {
+        let file = File::open(path).ok()?;
+        Some(Segment {
+            file,
+            timeline,
+            size,
+        })
+    }
+
+    /// Returns where the written pages end within `range`, which begins with the segment. Returns `None` if there is none.
+    pub(crate) fn written_end(&self, range: Range<u64>, page_size: u64) -> Option<u64> {
+        let pages: Vec<u64> = range.clone().step_by(page_size as usize).collect();
+        let last = pages[..pages.partition_point(|page| self.has_page(*page))].last()?;
+        Some(range.end.min(last + page_size))
+    }
+
+    /// Returns where the first record begins, if that is in the first page. `first` is the start of the segment.
+    pub(crate) fn first_record(&self, first: u64) -> Option<u64> {
+        let remaining = u32::from_ne_bytes(self.read(first + REMAINING_LENGTH)?);
+        Some(first + LONG_HEADER + u64::from(remaining).next_multiple_of(8))
+    }
+
+    pub(crate) fn bytes(&self, range: Range<u64>) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        let result = self.file.read_exact_at(&mut bytes, range.start % self.size);
+        result.ok().map(|()| bytes)
+    }
+
     /// Returns whether the page that begins at this position was written. In a recycled segment, its header has an older position.
     pub(crate) fn has_page(&self, page: u64) -> bool {
         self.read(page + PAGE_POSITION).map(u64::from_ne_bytes) == Some(page)
@@ -129,6 +164,13 @@ impl ControlFile {
     pub(crate) fn redo_and_segment_size(&self) -> Option<(Lsn, u64)> {
         let redo = self.fields.get("Latest checkpoint's REDO location")?;
         Some((redo.parse().ok()?, self.size("Bytes per WAL segment")?))
+    }
+
+    pub(crate) fn wal_sizes(&self) -> Option<Sizes> {
+        Some(Sizes {
+            segment: self.size("Bytes per WAL segment")?,
+            page: self.size("WAL block size")?,
+        })
     }
 
     fn size(&self, label: &str) -> Option<u64> {

@@ -253,6 +253,8 @@ server_test!(
         std::fs::create_dir(&archive).unwrap();
         let path = one.data_dir.join("pg_wal").join(&segment);
         std::fs::rename(path, archive.join(&segment)).unwrap();
+        let outcome = other.server.rewind(&source, until()).await.unwrap();
+        assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("which the source has removed"));
         let settings = other.data_dir.join("postgresql.base.conf");
         let text = std::fs::read_to_string(&settings).unwrap();
         let command = format!("restore_command = 'cp {}/%f %p'", archive.display());
@@ -261,6 +263,56 @@ server_test!(
         assert_matches!(&outcome, RewindOutcome::Failed(why) if why.contains("because two members created timeline 2"));
     }
 );
+
+server_test!(rewinding, a_comparison_needs_a_record_and_no_sql_login, {
+    let scratch = Scratch::new();
+    let old = scratch.primary("pg1").await;
+    let new = scratch.standby("pg2", &old).await;
+    let twin = scratch.standby("pg3", &old).await;
+    old.stop(StopMode::Fast).await;
+    let shutdown = old.server.control_file(soon()).await.unwrap().data;
+    for node in [&old, &twin] {
+        let mut settings = (*node.server.settings()).clone();
+        settings.rewind.as_mut().unwrap().username = Some("nobody".into());
+        node.server.replace_settings(settings);
+    }
+    for node in [&new, &twin] {
+        node.until("the shutdown checkpoint", |seen| {
+            let wal = seen.wal.as_ref();
+            wal.is_some_and(|wal| wal.replay_lsn > shutdown.checkpoint_lsn)
+        })
+        .await;
+    }
+    let leader = new.conninfo();
+    let compare = async |node: &Node| node.server.check_divergence(&leader, soon()).await;
+    assert_eq!(compare(&old).await, Divergence::Undecided, "a standby");
+    let by_standby = old.server.check_remote_divergence(&leader, soon()).await;
+    assert_eq!(by_standby, Divergence::SameToEnd);
+
+    // Both timelines 2 end with a shutdown checkpoint at the start of the same segment.
+    for node in [&new, &twin] {
+        node.server.promote(soon()).await.unwrap();
+        node.until_primary().await;
+        node.sql("CREATE TABLE t ()");
+        node.sql("SELECT pg_switch_wal()");
+        node.stop(StopMode::Fast).await;
+    }
+    new.start(Some(&old)).await;
+    let by_standby = twin.server.check_remote_divergence(&leader, soon()).await;
+    assert_eq!(by_standby, Divergence::Undecided, "it may only lag");
+    new.server.promote(soon()).await.unwrap();
+    new.until_primary().await;
+    assert_eq!(compare(&twin).await, Divergence::Diverged);
+    assert_eq!(compare(&old).await, Divergence::SameToEnd);
+
+    let wal = new.data_dir.join("pg_wal");
+    for segment in files(&wal, "").iter().filter(|it| it.len() == 24) {
+        if segment.starts_with("00000002") {
+            std::fs::remove_file(wal.join(segment)).unwrap();
+        }
+    }
+    assert_eq!(compare(&old).await, Divergence::Unverifiable);
+});
 
 server_test!(
     rewinding,

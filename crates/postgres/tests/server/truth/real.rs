@@ -159,7 +159,9 @@ impl Servers {
                 let text = match server.check_divergence(&primary, soon()).await {
                     Divergence::Diverged => "diverged",
                     Divergence::Same | Divergence::SameToEnd => "same",
-                    Divergence::Undecided | Divergence::OtherSystem(_) => "undecided",
+                    Divergence::Undecided
+                    | Divergence::Unverifiable
+                    | Divergence::OtherSystem(_) => "undecided",
                 };
                 return Some(text.into());
             }
