@@ -1,5 +1,7 @@
 //! A diverged member must be rewound before it can follow the new primary.
 
+mod twins;
+
 use anyhow::{Context, Result, bail, ensure};
 use primacy_testkit::{
     Failover, Pid, Scratch, Signal, StoreKind, TestCluster, processes, sql, wait_until,
