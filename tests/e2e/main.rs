@@ -100,6 +100,7 @@ mod synchrony;
 mod systemd;
 mod tags;
 mod terminal;
+mod timeline_switch;
 mod top;
 mod unusual;
 mod watchdog;

@@ -38,6 +38,7 @@ impl Server {
     /// Requests a promotion without waiting for it. Observations report the request until the server is a primary.
     pub async fn promote(&self, deadline: Instant) -> Result<(), Error> {
         self.restore_standby_signal(deadline).await?;
+        self.uncover_wal(false, deadline).await?;
         self.mark_promoting(deadline).await?;
         let settings = self.settings();
         Run::new(settings.binary("pg_ctl"))

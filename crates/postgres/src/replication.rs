@@ -10,4 +10,5 @@ pub(crate) mod slot_files;
 pub(crate) mod slots;
 pub(crate) mod standbys;
 pub(crate) mod synchronous;
+mod timeline_switch;
 pub(crate) mod wal_receiver;

@@ -199,7 +199,8 @@ impl Server {
                         self.wal_to_recover(&observation, &control, deadline).await;
                     // A base backup has the control file of its source, and may get its WAL from an archive.
                     if observation.process == Process::Absent && !observation.backup_label {
-                        observation.wal_end = self.wal_end(&control, deadline).await;
+                        let readable = self.wal_end(&control, deadline).await;
+                        observation.wal_end = readable.max(self.covered_wal_end(deadline).await);
                     }
                     observation.system_identifier = control.data.system_identifier.clone();
                     observation.control = Some(control.data);

@@ -368,6 +368,7 @@ impl Server {
             .await?;
         let mut raised = older.to_vec();
         if signal {
+            self.uncover_wal(true, deadline).await?;
             let control = self.control_file(deadline).await?;
             for parameter in self::raised(&settings, older, &control) {
                 raised.retain(|older| older.name != parameter.name);

@@ -15,6 +15,7 @@ mod restoring;
 mod rewinding;
 mod salvaging;
 mod scratch;
+mod timeline_switch;
 mod truth;
 mod upgrading;
 mod watching;
