@@ -19,7 +19,7 @@ use crate::{clock, log, losses};
 
 /// Maximum time from the end of the last fault until the cluster is healthy. It allows for a lease, the 90 s that a member may wait for
 /// absent ones, and a new copy on a busy machine.
-const HEALING_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const HEALING_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum time for a healthy cluster to acknowledge a commit, or to replay it.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::address::{self, Address};
 use crate::log;
+use crate::new_timeline::{self, Promotion};
 use crate::schedule::{Direction, DiskFault, Fault, Kind, Part, Traffic};
 
 /// Time between checks for faults that begin or end.
@@ -50,6 +51,8 @@ pub(crate) struct Record {
     pub(crate) patroni: Option<usize>,
     pub(crate) faults: Vec<Injected>,
     pub(crate) switchovers: Vec<Switchover>,
+    /// A health check that a member has passed with a row of a history of its own.
+    pub(crate) served_twin: Option<String>,
 }
 
 struct Active {
@@ -68,6 +71,8 @@ struct Injector {
     switchovers: JoinSet<Switchover>,
     losses: Vec<Loss>,
     delays: BTreeMap<usize, Duration>,
+    has_slow_links: bool,
+    served_twin: Option<String>,
 }
 
 /// Returns when all faults have ended and all agents run. `writers` has the writer of each member.
@@ -78,14 +83,26 @@ pub(crate) async fn run(
     address: &Address,
     record: &mut Record,
 ) -> Result<()> {
-    let start = Instant::now();
+    let mut start = Instant::now();
     let mut last_fault = start;
+    let (mut promotion, mut promoted) = (Promotion::watch(cluster), None);
     let mut injector = Injector::default();
     let mut faults = burst.iter().peekable();
     while faults.peek().is_some() || !injector.active.is_empty() || !injector.down.is_empty() {
         tokio::time::sleep(TICK_INTERVAL).await;
-        if let Some(fault) = faults.next_if(|fault| fault.at <= start.elapsed()) {
+        if let Some(Kind::AwaitPromotion { awaits_standby }) = faults.peek().map(|it| it.kind) {
+            promoted = promotion.poll(cluster, awaits_standby);
+            // A switchover may be refused, and the former leader may return in time.
+            if promoted.is_some()
+                || start.elapsed() > cluster.timing.failover() + new_timeline::STREAM_TIMEOUT
+            {
+                faults.next();
+                start = Instant::now();
+            }
+        } else if let Some(fault) = faults.next_if(|fault| fault.at <= start.elapsed()) {
             let mut ranking = ranking(cluster, writers);
+            // In synchronous mode, a new primary acknowledges no commit until a standby has the whole file.
+            ranking.sort_by_key(|member| promoted != Some(*member));
             // A fault on a dead host would have no effect. This way, it hits the candidate.
             ranking.sort_by_key(|member| injector.has(*member, ends_host));
             let leader = ranking[0];
@@ -111,7 +128,13 @@ pub(crate) async fn run(
             injector
                 .begin(cluster, &fault, member, leader, address)
                 .await?;
-            last_fault = last_fault.max(at + fault.lasts);
+            if let (Kind::Twin(_) | Kind::FillWal, Some(injected)) =
+                (fault.kind, record.faults.last_mut())
+            {
+                start = Instant::now();
+                injected.until = start;
+            }
+            last_fault = last_fault.max(start).max(at + fault.lasts);
         }
         injector.give_turns(cluster).await?;
         injector.end_due(cluster).await?;
@@ -124,6 +147,7 @@ pub(crate) async fn run(
             "an agent does not exit after SIGTERM"
         );
     }
+    record.served_twin = injector.served_twin;
     record
         .switchovers
         .extend(injector.switchovers.join_all().await);
@@ -250,7 +274,11 @@ impl Injector {
             Kind::Disk(DiskFault::ReadOnly) => cluster.disks[member].make_read_only()?,
             Kind::Tamper(it) => it.run(cluster, &cluster.agents[member]).await?,
             Kind::LoseData(it) => it.run(cluster, member, address).await?,
+            Kind::Twin(it) => self.served_twin = it.run(cluster, member).await?,
+            Kind::FillWal => new_timeline::fill_wal(cluster).await?,
             Kind::Loss { .. }
+            | Kind::SlowLinks
+            | Kind::AwaitPromotion { .. }
             | Kind::CutStream { .. }
             | Kind::CutRouter { .. }
             | Kind::BlockConnections { .. }
@@ -432,6 +460,12 @@ impl Injector {
             }
         }
         (self.losses, self.delays) = (losses, delays);
+        let is_slow = self.active.iter().any(|it| it.kind == Kind::SlowLinks);
+        if std::mem::replace(&mut self.has_slow_links, is_slow) != is_slow {
+            for member in 0..cluster.agents.len() {
+                network.limit_rate(member, is_slow.then_some(new_timeline::SLOW_LINK))?;
+            }
+        }
         Ok(())
     }
 }

@@ -2,28 +2,33 @@
 
 mod address;
 mod check;
+mod contents;
 mod data_loss;
 mod explanations;
 mod inject;
 mod life;
 mod losses;
+mod new_timeline;
+mod own_commits;
 mod readers;
 mod schedule;
 mod tampering;
+mod twins;
 mod verdicts;
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use primacy_testkit::pool::{Habit, Pool};
 use primacy_testkit::router::NETWORK_RULES;
 use primacy_testkit::transactions::Transactions;
 use primacy_testkit::{
-    Agent, ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account,
+    Agent, ClusterBuilder, Router, StoreKind, Target, TestCluster, Writer, account, sql,
 };
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
@@ -31,12 +36,13 @@ use serde_json::{Value, json};
 use address::Address;
 use check::{Outcome, Summary};
 use inject::Record;
+use own_commits::OwnCommits;
 use readers::Readers;
-use schedule::{Fault, burst, data_loss, loss, pick, switchover, tampering};
+use schedule::{Fault, Scenario, burst, data_loss, loss, pick, switchover, tampering};
 use verdicts::Observer;
 
-/// The number of bursts of faults in a round, which then takes five to ten minutes. Tamperings and two switchovers precede each burst.
-/// The leader loses its data before one of the bursts, and its host after the last one.
+/// The number of bursts of faults in a round, which then takes seven to twelve minutes. Tamperings and two switchovers precede each burst,
+/// and a scenario follows it. The leader loses its data before one of the bursts, and its host after the last one.
 const BURSTS: usize = 4;
 /// The size of each member's disk: enough for the WAL that a primary keeps, and for a second copy of the data.
 const DISK_MEGABYTES: u32 = 1000;
@@ -54,6 +60,9 @@ const TRANSACTION_DELAY: Duration = Duration::from_millis(100);
 struct Options {
     #[command(subcommand)]
     schedule: Option<Schedule>,
+    /// The executable of the agents, the router, and the commands [default: the one of this build]
+    #[arg(long)]
+    executable: Option<PathBuf>,
     /// The seed of the first round; each later round adds 1 [default: random]
     #[arg(long)]
     seed: Option<u64>,
@@ -63,6 +72,12 @@ struct Options {
     /// End each round after this burst, to repeat an early failure quickly
     #[arg(long)]
     last_burst: Option<usize>,
+    /// Inject only these scenarios, in this order
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<Scenario>,
+    /// Whether archive_mode is on, so that each clean stop of a primary begins a new WAL file
+    #[arg(long)]
+    archive: Option<bool>,
     /// The value of synchronous_mode
     #[arg(long)]
     mode: Option<Mode>,
@@ -130,7 +145,10 @@ async fn main() -> Result<()> {
 /// Runs one schedule on a new cluster.
 async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let mut dice = ChaCha8Rng::seed_from_u64(seed);
-    let (builder, settings, patroni) = configure(options, &mut dice)?;
+    let mut scenario_dice = dice.clone();
+    scenario_dice.set_stream(2);
+    let has_archive = options.archive.unwrap_or(scenario_dice.random());
+    let (builder, settings, patroni) = configure(options, has_archive, &mut dice)?;
     log(&format!("seed {seed}: {settings}"));
     let mut cluster = builder.prepare().await?;
     let ttl = cluster.timing.ttl;
@@ -138,6 +156,10 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let mut own_dice = dice.clone();
     own_dice.set_stream(1);
     let (data_loss_at, data_loss) = (own_dice.random_range(0..BURSTS), data_loss(&mut own_dice));
+    let mut scenarios = Scenario::value_variants().to_vec();
+    scenarios.shuffle(&mut scenario_dice);
+    let mut scenario = |it: &Scenario| it.faults(&mut scenario_dice, ttl, has_archive);
+    let only = Vec::from_iter(options.only.iter().map(&mut scenario));
     let mut schedule = Vec::new();
     for number in 0..BURSTS {
         schedule.extend((0..options.tampering).map(|_| tampering(&mut own_dice)));
@@ -147,8 +169,12 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
             switchover(&mut dice, ttl),
             burst(&mut dice, ttl),
         ]);
+        schedule.extend(scenarios.get(number).map(&mut scenario));
     }
     schedule.push(loss(&mut dice, ttl));
+    if !only.is_empty() {
+        schedule = only;
+    }
     schedule.truncate(options.last_burst.unwrap_or(usize::MAX));
     // The logs and the configuration must survive the faults of the disks.
     for agent in &cluster.agents {
@@ -204,6 +230,9 @@ async fn disturb(
     let mut clients = Transactions::start(router.port, ROUTED_CLIENTS, TRANSACTION_DELAY).await?;
     clients.allows_losses = !cluster.synchronous;
     let mut readers = Readers::start(router.read_port).await?;
+    let own_commits = OwnCommits::start(router.port).await?;
+    sql::execute(router.port, twins::CREATE_TABLE).await?;
+    contents::verify(cluster).await?;
     let observer = Observer::start(cluster, router.port).await?;
     let mut longest_healing = Duration::ZERO;
     for (number, burst) in (1..).zip(schedule) {
@@ -213,6 +242,11 @@ async fn disturb(
             "healed {:.1} s after burst {number}",
             healing.as_secs_f64()
         ));
+        let rows = contents::verify(cluster).await?;
+        log(&format!("all members have the same {rows} rows"));
+        if let Some(served) = &record.served_twin {
+            bail!("{served} with a row that the leader never had");
+        }
         address.verify(cluster, leader).await?;
         if sessions > 0 {
             let (failed, slowest) = pool.take();
@@ -223,10 +257,12 @@ async fn disturb(
         }
         longest_healing = longest_healing.max(healing);
         clients.wait_progress(2).await?;
+        own_commits.verify().await?;
         readers.verify(&record.faults).await?;
     }
     let observations = observer.stop(record.faults.clone()).await?;
-    let routed_commits = clients.commit_times();
+    let routed_commits = [clients.commit_times(), own_commits.commit_times()].concat();
+    drop(own_commits);
     let routed = clients.audit().await?;
     router.pass()?;
     Ok(Outcome {
@@ -242,6 +278,7 @@ async fn disturb(
 /// so they do not shift the schedule.
 fn configure(
     options: &Options,
+    has_archive: bool,
     dice: &mut impl RngExt,
 ) -> Result<(ClusterBuilder, String, Option<usize>)> {
     use StoreKind::{Embedded, Etcd3};
@@ -299,22 +336,29 @@ fn configure(
 
     // Each commit that waits beyond its writer's timeout keeps a connection.
     let parameters = json!({"parameters": {"max_connections": 100 + options.sessions}});
-    let mut builder =
-        TestCluster::builder(store, std::env::current_exe()?.with_file_name("primacy"))
-            .on_network()
-            .ext4_disks(DISK_MEGABYTES)
-            .postgresql("pg_hba", json!(NETWORK_RULES))
-            .postgresql("pg_ident", json!(["operators root postgres"]))
-            .postgresql("callbacks", address::callbacks())
-            .members(members.into())
-            .patroni(patroni.as_slice())
-            .merge_dynamic("postgresql", &parameters)
-            // Without this setting, an interrupted pg_rewind needs an operator.
-            .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
+    let own = std::env::current_exe()?.with_file_name("primacy");
+    let mut builder = TestCluster::builder(store, options.executable.as_ref().unwrap_or(&own))
+        .on_network()
+        .ext4_disks(DISK_MEGABYTES)
+        .postgresql("pg_hba", json!(NETWORK_RULES))
+        .postgresql("pg_ident", json!(["operators root postgres"]))
+        .postgresql("callbacks", address::callbacks())
+        .members(members.into())
+        .patroni(patroni.as_slice())
+        .merge_dynamic("postgresql", &parameters)
+        // Without this setting, an interrupted pg_rewind needs an operator.
+        .postgresql("remove_data_directory_on_rewind_failure", Value::Bool(true));
     if members == 2 && store == Etcd3 {
         builder = builder.store_apart();
     }
     let mut description = format!("{members} members, store {}", store.section_name());
+    if has_archive {
+        // The WAL files of the many clean stops must fit on the disks.
+        let archive =
+            json!({"archive_mode": "on", "archive_command": "/bin/true", "max_wal_size": "128MB"});
+        builder = builder.merge_dynamic("postgresql", &json!({"parameters": archive}));
+        description += ", archive_mode on";
+    }
     for (key, value) in dynamic.into_iter().filter(|(_, value)| !value.is_null()) {
         description += &format!(", {key} {value}");
         builder = builder.dynamic(key, value);

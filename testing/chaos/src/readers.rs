@@ -137,7 +137,10 @@ impl Read {
         let faults = &faults[..faults.partition_point(|it| it.at < judged_until)];
         let hits = |fault: &Injected| {
             fault.port == self.before.port
-                || matches!(fault.kind, Kind::CutRouter { is_total: true, .. })
+                || matches!(
+                    fault.kind,
+                    Kind::CutRouter { is_total: true, .. } | Kind::SlowLinks
+                )
         };
         match faults {
             _ if !self.before.is_replica => None,

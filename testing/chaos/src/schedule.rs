@@ -3,15 +3,18 @@
 use std::fmt;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use rand::RngExt;
 
 use crate::data_loss::DataLoss;
+use crate::new_timeline::STREAM_TIMEOUT;
 use crate::tampering::Tampering;
+use crate::twins::Twin;
 use crate::verdicts::GRACE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// Time from the start of the burst.
+    /// Time from the start of the burst, or from its [`Kind::AwaitPromotion`].
     pub(crate) at: Duration,
     pub(crate) lasts: Duration,
     /// 0 is the leader. The synchronous standbys follow, then the other members. The ranks wrap around.
@@ -63,6 +66,29 @@ pub(crate) enum Kind {
     Tamper(Tampering),
     /// Lasts until the failover, and is alone in its burst.
     LoseData(DataLoss),
+    /// Lasts until the member streams again, and is alone in its burst.
+    Twin(Twin),
+    /// Nearly fills the leader's current WAL file. The times of the later faults count from its end.
+    FillWal,
+    /// Limits the rate of all members' links.
+    SlowLinks,
+    /// Delays the later faults until a promotion, or until a standby receives WAL of that timeline. The new primary then has rank 0.
+    AwaitPromotion {
+        awaits_standby: bool,
+    },
+}
+
+/// A sequence of faults that random bursts would rarely produce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Scenario {
+    /// A member is promoted by hand, and rejoins
+    PromotionByHand,
+    /// A member's data returns to a snapshot, runs as a primary, and rejoins
+    RevertedDisk,
+    /// A second fault hits in the first second of a new timeline
+    SecondFault,
+    /// The leader's standbys get no WAL for a moment, and then its host fails
+    LostCommits,
 }
 
 impl Kind {
@@ -76,6 +102,7 @@ impl Kind {
         match self {
             Kind::Tamper(it) => !is_patroni && it.applies(is_leader, is_synchronous_mode),
             Kind::LoseData(_) => !is_patroni && is_leader,
+            Kind::Twin(_) => !is_patroni,
             _ => true,
         }
     }
@@ -252,6 +279,81 @@ pub(crate) fn data_loss(dice: &mut impl RngExt) -> Vec<Fault> {
         rank: 0,
         kind: Kind::LoseData(pick(dice, &[ControlFile, UnreadableDirectory])),
     }]
+}
+
+impl Scenario {
+    pub(crate) fn faults(
+        self,
+        dice: &mut impl RngExt,
+        ttl: Duration,
+        has_archive: bool,
+    ) -> Vec<Fault> {
+        let mut twin = |twin| {
+            let rank = pick(dice, &[0, 0, 0, 1]);
+            vec![fault(
+                Duration::ZERO,
+                Duration::ZERO,
+                rank,
+                Kind::Twin(twin),
+            )]
+        };
+        match self {
+            Scenario::PromotionByHand => twin(Twin::Promotion),
+            Scenario::RevertedDisk => twin(Twin::RevertedDisk),
+            Scenario::SecondFault => second_fault(dice, ttl, has_archive),
+            Scenario::LostCommits => {
+                let cut = Kind::Loss {
+                    percent: 100,
+                    direction: Direction::Both,
+                    peer: None,
+                    traffic: Traffic::Postgres,
+                };
+                let at = time(dice, &[(1200, 3000)]);
+                vec![
+                    fault(Duration::ZERO, at + ttl, 0, cut),
+                    fault(at, ttl * 2, 0, Kind::Kill(Part::Host)),
+                ]
+            }
+        }
+    }
+}
+
+fn second_fault(dice: &mut impl RngExt, ttl: Duration, has_archive: bool) -> Vec<Fault> {
+    let now = Duration::ZERO;
+    // With an archive, a switchover would begin a new WAL file.
+    let (first, lasts) = match dice.random() && !has_archive {
+        true => (Kind::Switchover { is_named: false }, now),
+        false => (Kind::PowerOff, ttl * 2),
+    };
+    let (rank, second) = pick(
+        dice,
+        &[
+            (0, Kind::PowerOff),
+            (0, Kind::Kill(Part::Host)),
+            (1, Kind::Kill(Part::Postmaster)),
+            (1, Kind::Kill(Part::Replay)),
+            (1, Kind::Kill(Part::Host)),
+            (1, Kind::StopAgent),
+        ],
+    );
+    let awaits_standby = dice.random_ratio(3, 4);
+    let second_lasts = if rank == 0 { ttl * 2 } else { ttl / 4 };
+    vec![
+        fault(now, now, 0, Kind::FillWal),
+        fault(now, lasts + STREAM_TIMEOUT, 0, Kind::SlowLinks),
+        fault(now, lasts, 0, first),
+        fault(now, now, 0, Kind::AwaitPromotion { awaits_standby }),
+        fault(time(dice, &[(0, 1000)]), second_lasts, rank, second),
+    ]
+}
+
+fn fault(at: Duration, lasts: Duration, rank: usize, kind: Kind) -> Fault {
+    Fault {
+        at,
+        lasts,
+        rank,
+        kind,
+    }
 }
 
 fn disk_fault(dice: &mut impl RngExt) -> Kind {

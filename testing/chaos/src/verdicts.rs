@@ -219,11 +219,12 @@ impl Observations {
         })
     }
 
-    /// Commits wait when the disk of a synchronous standby fails, and after some tamperings, but the remedy may take less than
-    /// [`MAX_GAP`].
+    /// Commits wait when the disk of a synchronous standby fails, after some tamperings, and during the stops that make a twin, but that
+    /// may take less than [`MAX_GAP`].
     fn has_short_stall(&self, period: &RangeInclusive<Instant>) -> bool {
-        let mut faults = self.faults.iter().filter(|it| period.contains(&it.at));
-        faults.any(|it| match it.kind {
+        self.faults.iter().any(|it| match it.kind {
+            Kind::Twin(_) => it.at <= *period.end() && it.until >= *period.start(),
+            _ if !period.contains(&it.at) => false,
             Kind::Tamper(tampering) => tampering.may_stop_writes(),
             kind => matches!(kind, Kind::Disk(_)),
         })
