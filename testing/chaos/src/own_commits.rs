@@ -10,11 +10,12 @@ use primacy_testkit::{sql, wait_until};
 use tokio::task::JoinSet;
 
 use crate::check::COMMIT_TIMEOUT;
-use crate::clock;
+use crate::{clock, log};
 
 const CLIENTS: usize = 3;
-/// Time between two commits of a client. The router moves a session only while it is idle.
-const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two commits of the first client. The others wait for multiples of it, so that some session is idle when its server
+/// fails. The router moves only those.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(700);
 
 #[derive(Default)]
 struct History {
@@ -87,6 +88,13 @@ async fn session(port: u16, client: usize, history: &Mutex<History>) -> Option<S
         history.sessions += 1;
         history.sessions
     };
+    let report = |error: &_| {
+        let reason = std::error::Error::source(error).map(ToString::to_string);
+        log(&format!(
+            "session {session} of the router: {}",
+            reason.unwrap_or("closed".into())
+        ));
+    };
     let mut acknowledged: Vec<String> = Vec::new();
     for number in (0..u32::MAX).take_while(|_| !connection.is_closed()) {
         let count = format!(
@@ -94,7 +102,11 @@ async fn session(port: u16, client: usize, history: &Mutex<History>) -> Option<S
             acknowledged.join(",")
         );
         let began = Instant::now();
-        if let Ok(row) = connection.query_typed_one(&count, &[]).await {
+        if let Ok(row) = connection
+            .query_typed_one(&count, &[])
+            .await
+            .inspect_err(report)
+        {
             let (seen, all) = (row.get::<_, i64>(0) as usize, acknowledged.len());
             if seen != all {
                 let time = clock(Instant::now());
@@ -105,11 +117,14 @@ async fn session(port: u16, client: usize, history: &Mutex<History>) -> Option<S
             lock(history).checked[client] = Some(began);
         }
         let insert = format!("INSERT INTO own_commits VALUES ({session}, {number})");
-        if connection.batch_execute(&insert).await.is_ok() {
+        if (connection.batch_execute(&insert).await)
+            .inspect_err(report)
+            .is_ok()
+        {
             acknowledged.push(number.to_string());
             lock(history).commits.push(Instant::now());
         }
-        tokio::time::sleep(COMMIT_INTERVAL).await;
+        tokio::time::sleep(COMMIT_INTERVAL * (client as u32 + 1)).await;
     }
     None
 }

@@ -308,7 +308,7 @@ impl Scenario {
                     peer: None,
                     traffic: Traffic::Postgres,
                 };
-                let at = time(dice, &[(1200, 3000)]);
+                let at = time(dice, &[(2200, 3000)]);
                 vec![
                     fault(Duration::ZERO, at + ttl, 0, cut),
                     fault(at, ttl * 2, 0, Kind::Kill(Part::Host)),
