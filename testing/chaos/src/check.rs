@@ -92,7 +92,7 @@ pub(crate) async fn commits(
     let (rows, longest_outage) = (ledger.acknowledged.len(), ledger.longest_outage());
     ledger.remove_late_acknowledgements();
     ledger.verify_single_writer_with_losses(&lost)?;
-    let explanations = Explanations::audit(cluster, &ledger, &routed_commits, record.patroni).await;
+    let explanations = Explanations::audit(cluster, &ledger, &routed_commits, record).await;
     losses::audit(cluster, record, &ledger, &lost).await?;
     let logs: String = cluster.agents.iter().map(|agent| agent.log()).collect();
     let copies = logs.matches("replica has been created using").count();

@@ -8,6 +8,8 @@ use jiff::Timestamp;
 use primacy_testkit::ledger::Acknowledged;
 use primacy_testkit::{Ledger, TestCluster, why};
 
+use crate::inject::Record;
+use crate::schedule::Kind;
 use crate::{clock, log};
 
 /// Maximum difference from the clients' outage, unless `why` calls its figure uncertain.
@@ -90,9 +92,11 @@ impl Explanations {
         cluster: &TestCluster,
         ledger: &Ledger,
         routed_commits: &[Instant],
-        patroni: Option<usize>,
+        record: &Record,
     ) -> Result<Self> {
-        let patroni_port = patroni.map(|it| i32::from(cluster.agents[it].postgres_port));
+        let patroni_port = record
+            .patroni
+            .map(|it| i32::from(cluster.agents[it].postgres_port));
         let (mut found, mut untruths) = (Explanations::default(), 0);
         for pair in ledger
             .acknowledged
@@ -109,6 +113,17 @@ impl Explanations {
             ));
             // Only the leader's own journal has a restart. Patroni has none, and a full disk takes no entries.
             if answer.is_empty() && pair[0].port == pair[1].port {
+                continue;
+            }
+            // A standby counts as synchronous for a moment when it has received the old timeline's last file again. `why` may end the
+            // outage there, although commits wait until the standby has the new timeline's file too.
+            let has_slow_links = record.faults.iter().any(|it| {
+                it.kind == Kind::SlowLinks && it.at < pair[1].at && it.until > pair[0].at
+            });
+            if cluster.synchronous
+                && has_slow_links
+                && why::leading_seconds(answer)?.is_some_and(|it| it < outage)
+            {
                 continue;
             }
             // Patroni has no journal, so its changes are always estimates, and must not count in the shares.
