@@ -31,6 +31,7 @@ mod server;
 mod slot;
 mod status;
 mod sync;
+mod synchronous_standbys;
 mod tags;
 mod time;
 mod upgrade;
@@ -71,6 +72,7 @@ pub use server::{
 pub use slot::slot_name;
 pub use status::{ArchivedWal, FlushedWal, Status};
 pub use sync::{SyncState, TakeoverMethod};
+pub use synchronous_standbys::{STRICT_PLACEHOLDER, SynchronousStandbys};
 pub use tags::{Tags, truthy};
 pub use time::parse_time;
 pub use upgrade::{
