@@ -1,6 +1,7 @@
 //! `primacy router`: relays the sessions of applications, and moves them when the primary changes.
 
 mod handover;
+mod lineage;
 mod listeners;
 mod login;
 mod login_check;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 pub(crate) use primacy_model::routing::Port;
 
+use crate::lineage::Lineage;
 use crate::members::{Directory, Outage};
 pub(crate) use crate::server::Server;
 use crate::topology::Topology;
@@ -27,7 +28,7 @@ pub(crate) enum Order {
     Hold,
     /// Hold, and probe each session: the server is about to stop.
     Drain { round: u64 },
-    /// Move at the next boundary. A session that cannot move stays, unless `lags` is set.
+    /// Move at the next boundary. A session that cannot move, or stays in a transaction, is closed if `lags` is set.
     Leave { lags: bool },
     /// Move at the next boundary, and ask the server nothing: it is silent. A session that cannot move is held.
     Escape,
@@ -62,6 +63,7 @@ impl Target {
 /// What the router knows about the cluster.
 pub(crate) struct State {
     pub(crate) topology: Topology,
+    pub(crate) lineage: Lineage,
     pub(crate) directory: Directory,
     pub(crate) servers: BTreeMap<String, Arc<Server>>,
     pub(crate) primary: Option<String>,
@@ -101,6 +103,7 @@ impl Routes {
         Routes {
             state: Mutex::new(State {
                 topology: Topology::new(config.max_lag),
+                lineage: Lineage::default(),
                 directory: Directory::new(config.scope.clone()),
                 servers: BTreeMap::new(),
                 primary: None,
@@ -321,6 +324,12 @@ impl Routes {
         let now = Instant::now();
         let result = apply(state, now);
         let plan = state.topology.decide(now);
+        if let Some((name, server)) =
+            (plan.primary.as_ref()).and_then(|name| state.servers.get_key_value(name))
+        {
+            state.lineage.follow(name);
+            server.commits.set_generation(state.lineage.generation());
+        }
         // Writes to an old primary must end before any session can use the new one.
         for (_, gone) in state
             .servers

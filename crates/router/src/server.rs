@@ -10,7 +10,7 @@ use primacy_model::routing::{DrainNotice, HbaHistory};
 use tokio::sync::watch;
 
 use crate::login_check::LoginCheck;
-use crate::members::{Connector, Facts, Sighting, Trials, Writes};
+use crate::members::{Commits, Connector, Facts, Sighting, Trials, Writes};
 use crate::routes::{Order, Port};
 
 /// What the member's agent has last reported about the server.
@@ -42,6 +42,7 @@ pub(crate) struct Server {
     pub(crate) admission: crate::login::Admission,
     pub(crate) trials: Trials,
     pub(crate) writes: Writes,
+    pub(crate) commits: Commits,
     /// The router's role, unless it is a superuser.
     pub(crate) own_role: Option<Vec<u8>>,
     local_address: Option<IpAddr>,
@@ -73,6 +74,7 @@ impl Server {
             admission: crate::login::Admission::default(),
             trials: Trials::default(),
             writes: Writes::default(),
+            commits: Commits::default(),
             own_role: facts.own_role.clone(),
             local_address: facts.local_address,
             orders: [Order::Hold; 2].map(watch::Sender::new),

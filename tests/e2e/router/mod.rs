@@ -14,6 +14,7 @@ use tokio::time::Instant;
 mod comparison;
 mod context;
 mod continuity;
+mod data;
 mod drain;
 mod drivers;
 mod frameworks;

@@ -18,7 +18,7 @@ fn edit(router: &Router, from: &str, to: &str) -> Result<()> {
 }
 
 /// Returns whether `primacy` has succeeded, and all that it has printed.
-async fn primacy(cluster: &TestCluster, arguments: &[&str]) -> Result<(bool, String)> {
+pub(super) async fn primacy(cluster: &TestCluster, arguments: &[&str]) -> Result<(bool, String)> {
     let mut command = cluster.scratch().command(&cluster.executable);
     command
         .args(arguments)

@@ -399,7 +399,6 @@ async fn pipelines_copies_cancels_and_new_routines() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_copies_and_the_tools_of_postgresql() -> Result<()> {
     let (cluster, router) = start(1).await?;
-    // The session that creates an unlogged table cannot move.
     sql::execute(router.port, "CREATE UNLOGGED TABLE large (x text)").await?;
     let mut session = Wire::connect(router.port).await?;
     session

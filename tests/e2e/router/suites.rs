@@ -15,8 +15,7 @@ use super::{client, switch_over};
 const SUITE_TIMEOUT: Duration = Duration::from_secs(1500);
 
 /// The words of tests that observe what the reference lists under "What differs after a move", or what any promotion resets.
-const NOTICES_A_MOVE: [&str; 12] = [
-    "unlogged",
+const NOTICES_A_MOVE: [&str; 11] = [
     "serial ",
     "serial,",
     "serial)",

@@ -43,6 +43,7 @@ use self::refusal::{Reason, Refusal, shown};
 use self::secret::{Secret, Verifier};
 use self::startup::Replication;
 use crate::Router;
+use crate::lineage::Durability;
 use crate::routes::{Order, Port, Server, Target};
 use crate::session::Ticket;
 use crate::socket::Socket;
@@ -257,6 +258,11 @@ impl std::fmt::Display for Failure {
 }
 
 impl Identity {
+    /// Returns the `synchronous_commit` of the client, its role, or its database, if one of them overrides the server's.
+    pub(crate) fn durability(&self) -> Option<Durability> {
+        Durability::in_parameters(&self.parameters).or_else(|| self.origin.as_ref()?.durability())
+    }
+
     /// Logs in again, if the target's `pg_hba.conf` admits the client with the kept secret. The caller limits the wait.
     pub(crate) async fn log_in(
         &self,

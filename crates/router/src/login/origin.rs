@@ -6,6 +6,7 @@ use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
 use super::Failure;
+use crate::lineage::Durability;
 
 /// Settings that only concern logs and statistics. Most need a superuser, so a moved session takes their present defaults.
 const UNSEEN: [&str; 5] = [
@@ -53,6 +54,11 @@ impl Origin {
             major_version: version_num / 10_000,
             defaults,
         }
+    }
+
+    pub(super) fn durability(&self) -> Option<Durability> {
+        let value = self.defaults.get("synchronous_commit")?;
+        Some(Durability::of(value))
     }
 
     /// Returns the `options` of a startup packet that give a login these defaults in place of the present ones. `RESET` returns to them too.

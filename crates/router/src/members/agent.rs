@@ -15,11 +15,12 @@ use primacy_net::{
     TlsClientOptions, Verify, header,
 };
 use serde_json::Value;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, pause};
 use crate::Router;
-use crate::routes::{Order, State};
+use crate::routes::{Order, Server, State};
 use crate::session::Sweeps;
 
 /// Maximum time for a response. An agent holds a long poll for 1 s.
@@ -159,6 +160,7 @@ impl Agents {
         let routes = &self.router.routes;
         let mut dialog = Dialog::default();
         let mut sweeps = None;
+        let (mut surveyed, mut survey) = (None, JoinSet::new());
         loop {
             let server = routes.read(|state| state.servers.get(name).cloned());
             sweeps = server.and_then(|it| Sweeps::follow(sweeps, &self.router, it));
@@ -166,7 +168,20 @@ impl Agents {
                 Some(sweeps) => timeout(BUSY_REPORT_INTERVAL, sweeps.swept()).await.is_err(),
                 None => false,
             };
+            let listing = dialog.last.as_ref().and_then(|it| it.listing);
+            if std::mem::replace(&mut surveyed, listing) != listing && listing.is_some() {
+                let router = self.router.clone();
+                survey = JoinSet::new();
+                survey.spawn(async move { router.sessions.survey().await });
+            }
+            // The agent forgets a router that sends no request, so only the list waits for the survey.
+            let is_surveying = (timeout(BUSY_REPORT_INTERVAL, survey.join_next()).await).is_err();
             let mut request = self.next_request(name, dialog.last.as_ref()).await;
+            if is_surveying {
+                request.seen = None;
+            } else {
+                request.list = listing.map(|number| (number, self.router.sessions.list(routes)));
+            }
             if is_releasing {
                 request.oldest_ms = request
                     .oldest_ms
@@ -256,7 +271,7 @@ impl Agents {
             let is_drained = activity.busy == 0
                 && server
                     .as_ref()
-                    .is_none_or(|it| is_held(it.order(Port::Primary)));
+                    .is_none_or(|it| is_held(it.order(Port::Primary)) && has_read_commits(it));
             if round.is_none() || is_drained || Instant::now() >= end {
                 break (server, activity, is_drained);
             }
@@ -286,9 +301,6 @@ impl Agents {
             holding: round
                 .zip(activity.youngest)
                 .map(|(round, age)| (round, age.as_millis() as u64)),
-            list: last
-                .and_then(|last| last.listing)
-                .map(|number| (number, sessions.list())),
             tried: Some(tried),
             refused_login: server.as_ref().and_then(|it| it.admission.refused_login()),
             problem: error.or_else(|| {
@@ -391,6 +403,16 @@ impl Agents {
             ..RoutingResponse::default()
         })
     }
+}
+
+/// Returns whether a reading of the WAL position has followed the last commit on a server, and asks for one otherwise. Without it, the
+/// sessions could not prove that an asynchronous standby has their commits.
+fn has_read_commits(server: &Server) -> bool {
+    let is_done = server.commits.are_read() || server.control().is_none();
+    if !is_done {
+        server.commits.hurry.notify_one();
+    }
+    is_done
 }
 
 /// Uses the credentials and the certificate checks that agents use among themselves.

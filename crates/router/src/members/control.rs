@@ -19,6 +19,7 @@ use tokio_postgres::{Client, Config, Error, Statement};
 
 use super::{POLL_INTERVAL, URGENT_POLL_INTERVAL, outcome, pause, trials, writes};
 use crate::Router;
+use crate::lineage::{Durability, Reading};
 use crate::routes::{Order, Port, Routes, Server, State};
 use crate::session::Sessions;
 use crate::topology::Observation;
@@ -29,7 +30,8 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which a host may acknowledge no packet before its server counts as gone. It outlasts a live migration.
 const HOST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time between two observations. The lag of a replica is known to twice this time.
+/// Time between two observations. The lag of a replica is known to twice this time. After a commit, the next observation follows
+/// within [`SILENCE_TIMEOUT`], because a session survives an asynchronous failover only if one has followed its last commit.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time between two observations during a promotion, and between two looks for the end of a silence. Both add to an outage.
@@ -63,7 +65,11 @@ const ROLE_WITHOUT_STATISTICS: &str = "SELECT CASE WHEN NOT pg_has_role('pg_read
 /// The subquery reads the state of recovery once, because it can end between two calls.
 const OBSERVATION: &str = "SELECT \
     CASE WHEN NOT standby THEN ('x' || left(pg_walfile_name(pg_current_wal_flush_lsn()), 8))::bit(32)::int8 END, \
-    (CASE WHEN standby THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0')::float8 \
+    (CASE WHEN standby THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0')::float8, \
+    (CASE WHEN standby THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) ELSE pg_current_wal_insert_lsn() END - '0/0')::float8, \
+    (CASE WHEN NOT standby THEN pg_last_wal_replay_lsn() END - '0/0')::float8, \
+    CASE WHEN standby THEN (SELECT received_tli FROM pg_stat_wal_receiver) END, \
+    current_setting('synchronous_standby_names'), current_setting('synchronous_commit') \
     FROM (SELECT pg_is_in_recovery() OFFSET 0) AS recovery (standby)";
 
 /// What identifies one run of a server, and does not change during it.
@@ -90,7 +96,7 @@ struct Control {
     /// Drives the connection, and returns when it has ended.
     connection: BoxFuture<'static, Result<(), Error>>,
     observation: Statement,
-    first: Observation,
+    first: Reading,
 }
 
 /// Why a login failed.
@@ -207,7 +213,7 @@ impl Connector {
                 own_role: row.try_get(6)?,
             };
             let observation = client.prepare(OBSERVATION).await?;
-            let first = observe(&client, &observation).await?;
+            let first = observe(&client, &observation, &facts).await?;
             Ok::<_, Error>((facts, observation, first))
         };
         let (facts, observation, first) = tokio::select! {
@@ -227,13 +233,26 @@ impl Connector {
     }
 }
 
-async fn observe(client: &Client, statement: &Statement) -> Result<Observation, Error> {
+async fn observe(client: &Client, statement: &Statement, facts: &Facts) -> Result<Reading, Error> {
     let at = std::time::Instant::now();
     let row = client.query_one(statement, &[]).await?;
-    Ok(Observation {
-        at,
-        timeline: row.try_get::<_, Option<i64>>(0)?.map(|it| it as u32),
-        position: row.try_get::<_, Option<f64>>(1)?.unwrap_or(0.0) as u64,
+    let position = |column: usize| {
+        let value = row.try_get::<_, Option<f64>>(column);
+        value.map(|value| value.map(|it| it as u64))
+    };
+    Ok(Reading {
+        observation: Observation {
+            at,
+            timeline: row.try_get::<_, Option<i64>>(0)?.map(|it| it as u32),
+            position: position(1)?.unwrap_or(0),
+        },
+        system_identifier: facts.system_identifier,
+        major_version: facts.version_num / 10_000,
+        end: position(2)?.unwrap_or(0),
+        recovered: position(3)?,
+        received_timeline: row.try_get::<_, Option<i32>>(4)?.map(i32::cast_unsigned),
+        standby_names: row.try_get(5)?,
+        durability: Durability::of(row.try_get::<_, &str>(6)?.as_bytes()),
     })
 }
 
@@ -278,18 +297,21 @@ pub(super) async fn follow(router: &Router, connector: &Arc<Connector>, name: &s
                     None => Arc::new(Server::new(name, &facts, connector.clone())),
                 };
                 server.set_control(Some(control.client.clone()));
-                server.set_timeline(control.first.timeline);
+                let first = control.first.observation;
+                server.set_timeline(first.timeline);
+                server.commits.set_durability(control.first.durability);
                 routes.update(|state, now| {
+                    state.lineage.observe(name, control.first.clone());
                     if run.is_none() {
                         state
                             .topology
-                            .start_run(name, facts.system_identifier, control.first);
+                            .start_run(name, facts.system_identifier, first);
                         state.servers.insert(name.to_owned(), server.clone());
                     }
                     state.topology.set_silent(name, false, now);
                     member.record(state, None);
                 });
-                replacement = member.watch(&server, control).await;
+                replacement = member.watch(&server, &facts, control).await;
                 server.set_control(None);
                 routes.update(|state, now| state.topology.set_silent(name, true, now));
                 run = Some((facts, server));
@@ -356,7 +378,12 @@ impl Member<'_> {
     }
 
     /// Uses a connection until it ends, or the server is deposed. If the connection is stuck, returns another one that works.
-    async fn watch(&self, server: &Server, control: Control) -> Option<(Facts, Control)> {
+    async fn watch(
+        &self,
+        server: &Server,
+        facts: &Facts,
+        control: Control,
+    ) -> Option<(Facts, Control)> {
         let Control {
             client,
             connection,
@@ -381,7 +408,7 @@ impl Member<'_> {
             biased;
             _ = connection => None,
             () = self.routes.wait_until(|_| server.order(Port::Primary) == Order::Gone) => None,
-            replacement = self.poll(server, &client, &observation) => replacement,
+            replacement = self.poll(server, facts, &client, &observation) => replacement,
             never = refresh => never,
             never = trials::repeat(self.routes, server) => never,
             never = writes::judge(server, &client) => never,
@@ -393,6 +420,7 @@ impl Member<'_> {
     async fn poll(
         &self,
         server: &Server,
+        facts: &Facts,
         client: &Client,
         statement: &Statement,
     ) -> Option<(Facts, Control)> {
@@ -414,17 +442,25 @@ impl Member<'_> {
             };
             server.take_contact();
             let delay = delay.min(OBSERVATION_INTERVAL.saturating_sub(observed.elapsed()));
-            pause(self.routes, URGENT_INTERVAL, delay, is_urgent).await;
+            tokio::select! {
+                () = pause(self.routes, URGENT_INTERVAL, delay, is_urgent) => {}
+                () = server.commits.hurry.notified() => {}
+            }
             let sent = Instant::now();
-            let is_due = sent >= observed + OBSERVATION_INTERVAL || self.routes.read(is_urgent);
+            let is_due = sent >= observed + OBSERVATION_INTERVAL
+                || !server.commits.are_read()
+                || self.routes.read(is_urgent);
             if server.take_contact() && !is_due {
                 continue;
             }
             let request = async {
                 match is_due {
                     true => {
-                        let observation = observe(client, statement).await?;
+                        server.commits.begin_reading();
+                        let reading = observe(client, statement, facts).await?;
+                        let observation = reading.observation;
                         server.set_timeline(observation.timeline);
+                        server.commits.set_durability(reading.durability);
                         // During a promotion, the further queries would add to the outage.
                         if self.keeps_sightings
                             && observation.timeline.is_none()
@@ -434,7 +470,7 @@ impl Member<'_> {
                             // Without a sighting, outcomes only stay unknown.
                             let _ = outcome::sight(server, client).await;
                         }
-                        Ok(Some(observation))
+                        Ok(Some(reading))
                     }
                     false => client.check_connection().await.map(|()| None),
                 }
@@ -451,13 +487,15 @@ impl Member<'_> {
                 true => sent.elapsed(),
                 false => sent.elapsed().min(round_trip + round_trip / 8),
             };
-            let observation = response.ok()?;
-            if observation.is_some() || is_silent {
+            let reading = response.ok()?;
+            if reading.is_some() || is_silent {
                 self.routes.update(|state, now| {
                     state.topology.set_silent(self.name, false, now);
-                    if let Some(observation) = observation {
+                    if let Some(reading) = reading {
                         observed = sent;
-                        state.topology.observe(self.name, observation);
+                        state.topology.observe(self.name, reading.observation);
+                        state.lineage.observe(self.name, reading);
+                        server.commits.end_reading();
                     }
                     self.record(state, None);
                 });

@@ -2,6 +2,7 @@
 
 mod agent;
 mod barrier;
+mod commits;
 mod control;
 mod directory;
 mod memory;
@@ -18,6 +19,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::agent::Agents;
 pub(crate) use self::barrier::is_unconfirmed_commit;
+pub(crate) use self::commits::Commits;
 pub(crate) use self::control::{Connector, Facts};
 pub(crate) use self::directory::Directory;
 use self::memory::Memory;

@@ -1,4 +1,4 @@
-//! Shares the stateful routines of each database among its sessions. One session reads them for all.
+//! Shares the stateful routines and the unlogged tables of each database among its sessions. One session reads them for all.
 //!
 //! A server can fall silent during a comparison, so a session waits only for a comparison on its own server. Comparisons on different
 //! servers can therefore overlap, and end in any order.
@@ -14,6 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::link::{Broken, Conversation};
 use super::routines::Routines;
+use super::unlogged::UnloggedTables;
 use crate::routes::{Port, Server};
 
 /// Time between two comparisons of the fingerprint in a database with active sessions.
@@ -50,6 +51,7 @@ impl Databases {
 pub(super) struct Database {
     name: String,
     routines: Mutex<Arc<Routines>>,
+    pub(super) unlogged: Mutex<UnloggedTables>,
     /// The number of times that the routines have been read.
     version: AtomicU64,
     /// The number of successful comparisons, each of which began after the end of the one before.
@@ -79,6 +81,11 @@ impl Database {
         now >= self.due.load(Relaxed)
     }
 
+    /// Makes the next comparison due at once.
+    pub(super) fn expire(&self) {
+        self.due.store(0, Relaxed);
+    }
+
     /// Returns whether the caller is the one session that makes the comparison that is due.
     pub(super) fn claim(&self, now: u64) -> bool {
         let next = |due| (now >= due).then_some(now + CHECK_INTERVAL.as_millis() as u64);
@@ -92,7 +99,7 @@ impl Database {
         lock.lock_owned().await
     }
 
-    /// Makes sure that the routines are at least as new as `since`. The inner error is the server's.
+    /// Makes sure that the routines and the unlogged tables are at least as new as `since`. The inner error is the server's.
     pub(super) async fn verify(
         &self,
         since: Instant,
@@ -103,9 +110,10 @@ impl Database {
             return Ok(Ok(()));
         }
         let (earlier, began) = (self.comparisons(), Instant::now());
+        let generation = conversation.link.server.commits.generation();
         let mut routines = self.routines();
         for with_definitions in [false, true] {
-            let (fingerprint, definitions) = match Routines::read(
+            let (unlogged, fingerprint, definitions) = match Routines::read(
                 conversation.ask(Routines::script(with_definitions)).await?,
             ) {
                 Ok(read) => read,
@@ -117,6 +125,7 @@ impl Database {
                     return Ok(Err(error));
                 }
             };
+            self.unlogged.lock().record(generation, began, &unlogged);
             if fingerprint == routines.fingerprint {
                 break;
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::cursor::is_word;
 use super::obstacle::Obstacle;
+use crate::lineage::Durability;
 
 /// Maximum number of custom settings in a text or a session.
 const MAX_NAMES: usize = 256;
@@ -27,6 +28,8 @@ pub(super) struct Effect {
     pub(super) signals: bool,
     /// It has a `SET` that is not limited to the transaction, possibly that of an `UPDATE`.
     pub(super) mentions_set: bool,
+    /// The weakest `synchronous_commit` that it may set.
+    pub(super) durability: Durability,
     /// An obstacle that no probe can see.
     pub(super) obstacle: Option<Obstacle>,
     /// The word or routine in the text that has the obstacle.
@@ -46,6 +49,7 @@ impl Effect {
         self.reverts |= other.reverts;
         self.runs_text |= other.runs_text;
         self.locks |= other.locks;
+        self.durability = self.durability.max(other.durability);
         self.transaction_lock = self.transaction_lock.or(other.transaction_lock);
         if self.obstacle.is_none() {
             (self.obstacle, self.cause) = (other.obstacle, other.cause.clone());
@@ -64,7 +68,10 @@ impl Effect {
 
     /// Returns whether a session must notice the use of a routine with this effect.
     pub(super) fn matters(&self) -> bool {
-        self.is_stateful() || self.transaction_lock.is_some() || !self.names.is_empty()
+        self.is_stateful()
+            || self.transaction_lock.is_some()
+            || !self.names.is_empty()
+            || self.durability != Durability::Replicated
     }
 
     /// Names the cause of an obstacle that has none yet.

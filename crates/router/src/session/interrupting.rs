@@ -17,7 +17,7 @@ const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Session {
     pub(super) async fn cancel_held(&mut self) -> Result<(), End> {
-        let routines = (self.database.version() > 0).then(|| self.database.routines());
+        let routines = (self.entry.database.version() > 0).then(|| self.entry.database.routines());
         let mut interruption = Interruption::default();
         let answer = poll_fn(|cx| {
             loop {

@@ -9,6 +9,7 @@ use primacy_model::routing::{LONG_TRANSACTION_AGE, ListedSession, SessionList, S
 use super::obstacle::Obstacle;
 use super::registry::{Entry, Phase, Sessions};
 use super::releasing::SWEEP_INTERVAL;
+use crate::lineage::Proof;
 use crate::routes::{Port, Routes};
 
 /// Maximum numbers of open and of closed sessions in a list, which must fit into one request to an agent.
@@ -25,9 +26,9 @@ impl Entry {
         }
     }
 
-    fn obstacle(&self) -> Option<(Obstacle, String)> {
+    fn obstacle(&self, forecast: &Proof) -> Option<(Obstacle, String)> {
         let own = self.obstacle.lock().clone();
-        own.or_else(|| {
+        own.or_else(|| self.endangered_data(forecast)).or_else(|| {
             self.program
                 .has_holder()
                 .then(|| (Obstacle::SiblingLock, Obstacle::SiblingLock.to_string()))
@@ -38,10 +39,9 @@ impl Entry {
         (self.backend.lock().as_ref()).map(|(server, _)| server.name.clone())
     }
 
-    fn describe(&self, now: u64) -> ListedSession {
+    fn describe(&self, now: u64, obstacle: Option<(Obstacle, String)>) -> ListedSession {
         let key = &self.program.key;
-        let (reason, detail) = self
-            .obstacle()
+        let (reason, detail) = obstacle
             .map(|(obstacle, text)| (obstacle.id().to_owned(), text))
             .unzip();
         ListedSession {
@@ -78,7 +78,7 @@ impl Sessions {
             state: state.into(),
             reason: Some(reason.into()),
             detail: Some(message.into()),
-            ..entry.describe(self.millis(now))
+            ..entry.describe(self.millis(now), None)
         };
         let mut closed = self.recently_closed.lock();
         closed.push_front((now, session));
@@ -86,13 +86,14 @@ impl Sessions {
     }
 
     /// Lists the sessions that cannot move first, and then the oldest transactions.
-    pub(crate) fn list(&self) -> SessionList {
+    pub(crate) fn list(&self, routes: &Routes) -> SessionList {
+        let forecast = routes.read(|state| state.lineage.forecast());
         let now = self.millis(Instant::now());
         let mut open: Vec<_> = self
             .entries
             .lock()
             .values()
-            .map(|entry| entry.describe(now))
+            .map(|entry| entry.describe(now, entry.obstacle(&forecast)))
             .collect();
         open.sort_by_cached_key(|it| {
             (
@@ -116,6 +117,7 @@ impl Sessions {
 
     pub(crate) fn summary(&self, routes: &Routes) -> SessionSummary {
         let primary = routes.primary_name();
+        let forecast = routes.read(|state| state.lineage.forecast());
         let mut open = BTreeMap::<_, u64>::new();
         let mut unmovable = BTreeMap::new();
         let (now, mut long_transactions) = (self.millis(Instant::now()), 0);
@@ -129,7 +131,7 @@ impl Sessions {
                 continue;
             }
             long_transactions += u64::from(entry.age(now) >= Some(LONG_TRANSACTION_AGE));
-            if let Some((obstacle, _)) = entry.obstacle() {
+            if let Some((obstacle, _)) = entry.obstacle(&forecast) {
                 *unmovable.entry(obstacle.id()).or_default() += 1;
             } else if entry.program.key.port == Port::Primary {
                 resting += u64::from(

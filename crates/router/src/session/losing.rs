@@ -70,6 +70,9 @@ impl Session {
             .entry(outcome.id())
             .or_default() += 1;
         let message = format!("the transaction was rolled back, because {event}");
+        if outcome == Outcome::Committed {
+            self.mark_commit(&server);
+        }
         let exchange = &mut self.tracker.exchange;
         exchange.course = match outcome {
             Outcome::Unknown => {

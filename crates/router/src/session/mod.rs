@@ -9,6 +9,7 @@ mod cancel;
 mod commits;
 mod crowding;
 mod cursor;
+mod data;
 mod databases;
 mod effect;
 mod frame;
@@ -40,6 +41,7 @@ mod statements;
 mod tests;
 mod tracker;
 mod transaction;
+mod unlogged;
 mod vocabulary;
 mod words;
 mod writing;
@@ -51,7 +53,6 @@ use std::time::Instant;
 
 use tokio::net::TcpStream;
 
-use self::databases::Database;
 use self::link::{Broken, Conversation, Link};
 use self::obstacle::Obstacle;
 use self::pipe::{Outgoing, Pipe};
@@ -64,6 +65,7 @@ use self::script::{Reply, Script};
 use self::tracker::{Errand, Tracker};
 use self::transaction::Course;
 use crate::Router;
+use crate::lineage::Durability;
 use crate::login::{self, Backend, Identity, Opening};
 use crate::members::Commit;
 use crate::routes::{Order, Port, Server};
@@ -176,7 +178,6 @@ struct Session {
     requests: Pipe,
     responses: Pipe,
     tracker: Tracker,
-    database: Arc<Database>,
     /// The version of the database's routines that the tracker uses. It is absent until the first request may begin.
     routines_version: Option<u64>,
     /// The number of comparisons of the routines at which the older words of the vocabulary are no longer needed.
@@ -187,6 +188,10 @@ struct Session {
     lost_locks: usize,
     /// The last restore before the login. The session must not continue in the data of a later one.
     restored_at: i64,
+    /// The `synchronous_commit` of the login, if it overrides the server's.
+    default_durability: Option<Durability>,
+    /// The number of the transaction that may stay on a lagging replica, because it reads one snapshot.
+    snapshot_transaction: Option<u64>,
     /// When the session got its order, or its last permission to pass a drain.
     ordered_at: Instant,
     /// The number of the transaction that may pass a drain.
@@ -232,7 +237,8 @@ impl Session {
             tracker.exchange.give_up(Obstacle::Replication);
         }
         let session = Self {
-            database: router.sessions.databases.get(port, &identity.database),
+            default_durability: identity.durability(),
+            snapshot_transaction: None,
             router,
             port,
             identity,
@@ -325,6 +331,7 @@ impl Session {
                 Stop::Errand(errand) => Box::pin(self.run_errand(&mut link, errand)).await,
                 Stop::Objection(objection) => Box::pin(self.correct(&link.server, objection)).await,
                 Stop::Evicted => break Err(Box::pin(self.evict(&link.server)).await),
+                Stop::Outdated => Box::pin(self.leave_lagging_replica(&mut link)).await,
                 Stop::HoldTimeout => break Err(self.hold_timeout(None)),
                 Stop::Boundary if order == Order::Close => {
                     break Err(if self.router.routes.is_stopping() {

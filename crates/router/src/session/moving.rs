@@ -137,11 +137,12 @@ impl Session {
         };
         // The session may have called a routine that is newer than the router's list.
         if state.is_active {
-            self.database
+            self.entry
+                .database
                 .verify(lost_at, &mut conversation)
                 .await?
                 .map_err(failed)?;
-            state.adopt(self.database.routines());
+            state.adopt(self.entry.database.routines());
             if let Some(obstacle) = state.obstacle() {
                 return Err(Halt::End(self.obstructed(&place, obstacle)));
             }
@@ -173,16 +174,16 @@ impl Session {
         (state.is_active, state.awaits_id) = (false, false);
         let parameters = conversation.parameters;
         // A client looks for the primary only when it connects, so it would never find the other site.
-        if self.port == Port::Primary
-            && state.parameters.get(IN_HOT_STANDBY) == Some(b"off")
-            && parameters.get(IN_HOT_STANDBY) == Some(b"on")
-        {
+        let was_writable = state.parameters.get(IN_HOT_STANDBY) == Some(b"off")
+            || self.entry.mark.lock().is_some();
+        if self.port == Port::Primary && was_writable && link.server.timeline() == 0 {
             let why = "the cluster has become a standby cluster, and accepts no writes";
             return Err(Halt::End(End::immovable(&place, "demoted", why)));
         }
         state
             .parameters
             .update(parameters, self.responses.outgoing.queue());
+        self.require_data(link, lost_at).await?;
         self.replace_transaction(link).await
     }
 

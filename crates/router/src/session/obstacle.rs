@@ -14,8 +14,10 @@ pub(super) enum Obstacle {
     SiblingLock,
     #[error("it has temporary objects")]
     TemporaryObject,
-    #[error("it may have created an unlogged table, which is empty on another server")]
+    #[error("its database has unlogged tables whose rows a change of the primary removes")]
     UnloggedTable,
+    #[error("its last commits may be missing on a new primary")]
+    LostCommits,
     #[error("it has a cursor WITH HOLD")]
     Cursor,
     #[error("it may have loaded a library")]
@@ -54,6 +56,7 @@ impl Obstacle {
             Self::SiblingLock => "sibling_lock",
             Self::TemporaryObject => "temporary_object",
             Self::UnloggedTable => "unlogged_table",
+            Self::LostCommits => "lost_commits",
             Self::Cursor => "cursor",
             Self::Library => "library",
             Self::Seed => "seed",

@@ -32,18 +32,19 @@ impl Session {
             parameters: state.parameters.clone(),
         };
         let mut is_verified = false;
-        if self.database.claim(self.router.sessions.millis(now)) || is_thorough {
+        if self.entry.database.claim(self.router.sessions.millis(now)) || is_thorough {
             is_verified = self
+                .entry
                 .database
                 .verify(since, &mut conversation)
                 .await?
                 .is_ok();
-        } else if is_new && self.database.version() == 0 {
-            drop(self.database.turn(&conversation.link.server).await);
+        } else if is_new && self.entry.database.version() == 0 {
+            drop(self.entry.database.turn(&conversation.link.server).await);
         }
-        let comparisons = self.database.comparisons();
-        self.routines_version = Some(self.database.version());
-        state.adopt(self.database.routines());
+        let comparisons = self.entry.database.comparisons();
+        self.routines_version = Some(self.entry.database.version());
+        state.adopt(self.entry.database.routines());
         if comparisons >= self.words_expire_at {
             state.words.age();
             // The next comparison may already have begun, so only the one after it covers the words until now.

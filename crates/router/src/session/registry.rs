@@ -13,12 +13,13 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::cancel::MAX_PASSED_CANCELS;
 use super::crowding::ReaderQueue;
-use super::databases::Databases;
+use super::databases::{Database, Databases};
 use super::obstacle::Obstacle;
 use super::passing;
 use super::programs::{Program, Programs};
 use super::releasing::Visit;
 use super::returning::Returns;
+use crate::lineage::Mark;
 use crate::login::Identity;
 use crate::routes::{Port, Server};
 
@@ -44,6 +45,9 @@ pub(super) struct Entry {
     pub(super) key: Vec<u8>,
     pub(super) program: Arc<Program>,
     pub(super) address: SocketAddr,
+    pub(super) database: Arc<Database>,
+    /// It is absent until a transaction has ended on a primary, and on the read port.
+    pub(super) mark: Mutex<Option<Mark>>,
     /// The process ids of its first backend and of the latest ones.
     pub(super) process_ids: Mutex<Vec<u32>>,
     phase: AtomicU8,
@@ -146,7 +150,7 @@ pub(crate) struct Activity {
 pub(crate) struct Sessions {
     started: Instant,
     pub(super) entries: Mutex<HashMap<Vec<u8>, Arc<Entry>>>,
-    pub(super) databases: Databases,
+    databases: Databases,
     pub(super) passed_cancels: Semaphore,
     pub(super) closed: Mutex<BTreeMap<&'static str, u64>>,
     pub(super) recently_closed: Mutex<VecDeque<(Instant, ListedSession)>>,
@@ -197,6 +201,7 @@ impl Sessions {
     pub(super) fn add(&self, port: Port, identity: &Identity, process: &[u8]) -> Arc<Entry> {
         let secret_bytes = if identity.minor_version == 0 { 4 } else { 32 };
         let program = self.programs.get(port, identity);
+        let database = self.databases.get(port, &identity.database);
         let mut entries = self.entries.lock();
         let key = loop {
             let key = [process, &rand::random::<[u8; 32]>()[..secret_bytes]].concat();
@@ -208,6 +213,8 @@ impl Sessions {
             key: key.clone(),
             program,
             address: identity.address,
+            database,
+            mark: Mutex::default(),
             process_ids: Mutex::default(),
             phase_since: AtomicU64::default(),
             phase: AtomicU8::new(Phase::Idle as u8),

@@ -43,6 +43,8 @@ pub(super) enum Stop {
     Visit(Visit),
     /// The reader is in a transaction on the primary, and writers need its connection or its locks.
     Evicted,
+    /// The transaction has stayed open on a replica that lags.
+    Outdated,
     HoldTimeout,
     Cancel,
 }
@@ -125,6 +127,15 @@ impl Session {
                 Phase::Idle if !is_holding && let Some(earliest) = self.earliest_probe() => {
                     poll_timer(cx, &mut timer, earliest.max(self.idle_since + PROBE_DELAY))
                         .map(|()| Stop::Boundary)
+                }
+                Phase::InTransaction
+                    if order == (Order::Leave { lags: true })
+                        && let Some(deadline) = self.lag_deadline(now) =>
+                {
+                    match deadline <= now {
+                        true => Poll::Ready(Stop::Outdated),
+                        false => poll_timer(cx, &mut timer, deadline).map(|()| Stop::Outdated),
+                    }
                 }
                 _ => Poll::Pending,
             }
@@ -233,6 +244,13 @@ impl Session {
         if let Some(error) = writing.error.take() {
             writes.note_error(*error, &self.identity.database);
         }
+        // A standby leader accepts no commits.
+        if std::mem::take(&mut writing.may_have_committed)
+            && self.tracker.exchange.state.is_active
+            && link.server.timeline() > 0
+        {
+            self.mark_commit(&link.server);
+        }
     }
 
     fn is_at_boundary(&self) -> bool {
@@ -244,9 +262,9 @@ impl Session {
     /// Returns whether there is work that cannot wait until the session is idle.
     fn has_urgent_work(&self, now: Instant) -> bool {
         let state = &self.tracker.exchange.state;
-        let needs_routines = self.routines_version != Some(self.database.version())
-            || self.database.comparisons() >= self.words_expire_at
-            || self.database.is_due(self.router.sessions.millis(now));
+        let needs_routines = self.routines_version != Some(self.entry.database.version())
+            || self.entry.database.comparisons() >= self.words_expire_at
+            || self.entry.database.is_due(self.router.sessions.millis(now));
         // Only a probe finds out which statements `DEALLOCATE` has removed.
         let needs_probe =
             state.statements.is_half_full() || state.unchanging_transactions >= PROBE_TRANSACTIONS;

@@ -4,7 +4,7 @@
 //! server again. So a session keeps its backend unless it can both move and return. Only a reader that gives way to writers need not
 //! be sure of its return.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::types::Type;
 
 use super::link::Link;
-use super::registry::Entry;
+use super::registry::{Entry, Phase};
 use super::returning::RESERVED_CONNECTIONS;
 use super::{Halt, Session, Sessions};
 use crate::Router;
@@ -47,6 +47,8 @@ pub(super) struct Visit {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
+    /// Read the unlogged tables of the database, for the list of sessions.
+    Survey,
     /// Read the state before a planned stop.
     Read,
     /// Also end the backend, if the session can return.
@@ -129,6 +131,34 @@ async fn replaceable_backends(server: &Server) -> Option<BTreeSet<u32>> {
 }
 
 impl Sessions {
+    /// Reads the unlogged tables of each database in which a session may have committed since their last survey. One idle session does that.
+    pub(crate) async fn survey(&self) {
+        let began = Instant::now();
+        let (mut outdated, mut idle) = (BTreeSet::new(), HashMap::new());
+        for entry in self.entries.lock().values() {
+            let Some(mark) = *entry.mark.lock() else {
+                continue;
+            };
+            let name = &entry.program.key.database;
+            if entry.database.unlogged.lock().surveyed_at() < Some(mark.at) {
+                // Without an idle session, the next one that ends a transaction reads the tables.
+                entry.database.expire();
+                outdated.insert(name.clone());
+            }
+            if entry.phase() == Phase::Idle {
+                idle.insert(name.clone(), entry.clone());
+            }
+        }
+        idle.retain(|name, _| outdated.contains(name));
+        let visits = stream::iter(idle.into_values().collect::<Vec<_>>()).for_each_concurrent(
+            MAX_VISITS,
+            |entry| async move {
+                let _ = entry.request_visit(began, Purpose::Survey).await;
+            },
+        );
+        let _ = timeout(VISIT_TIMEOUT, visits).await;
+    }
+
     /// Reads all states first, which takes most of the time. The later the backends end, the fewer sessions return before the hold.
     async fn sweep(&self, server: &Server) {
         let began = Instant::now();
@@ -163,6 +193,7 @@ impl Session {
     /// Does what a sweep requests at a boundary, and returns whether the session leaves its server. The request may be outdated.
     pub(super) async fn receive(&mut self, link: &mut Link, visit: &Visit) -> Result<bool, Halt> {
         let is_current = match visit.purpose {
+            Purpose::Survey => return self.settle(link, Order::Relay, visit.sweep_began).await,
             Purpose::GiveWay { .. } => !visit.done.is_closed(),
             Purpose::Read | Purpose::Release => {
                 waiting_drain(&link.server).is_some() && self.idle_since.elapsed() >= RELEASE_DELAY

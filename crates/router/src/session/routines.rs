@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use super::effect::Effect;
 use super::obstacle::Obstacle;
 use super::script::{Reply, Row, Script};
+use super::unlogged;
 use super::vocabulary::Vocabulary;
 use super::words::{self, Place, Stateful};
 
@@ -72,7 +73,7 @@ pub(super) struct Routines {
 }
 
 impl Routines {
-    /// Returns the requests that read the fingerprint, and optionally the definitions.
+    /// Returns the requests that read the unlogged tables, the fingerprint, and optionally the definitions.
     pub(super) fn script(with_definitions: bool) -> Script {
         let mut script = Script::new();
         script.begin();
@@ -85,6 +86,7 @@ impl Routines {
         ] {
             script.run(format!("SET LOCAL {setting}"), &[]);
         }
+        script.run(unlogged::QUERY, &[]);
         script.run(FINGERPRINT, &[]);
         if with_definitions {
             DEFINITIONS.iter().for_each(|query| script.run(query, &[]));
@@ -93,12 +95,13 @@ impl Routines {
         script
     }
 
-    /// Returns the fingerprint and the definitions from the replies to [`Self::script`].
-    pub(super) fn read(replies: Vec<Reply>) -> Result<(Vec<u8>, Vec<Row>), String> {
+    /// Returns the row about unlogged tables, the fingerprint, and the definitions from the replies to [`Self::script`].
+    pub(super) fn read(replies: Vec<Reply>) -> Result<(Row, Vec<u8>, Vec<Row>), String> {
         let reply = replies.into_iter().next().unwrap_or_default();
         let mut rows = reply.into_results()?.into_iter().flatten();
+        let unlogged = rows.next().unwrap_or_default();
         let fingerprint = rows.next().unwrap_or_default().concat();
-        Ok((fingerprint, rows.collect()))
+        Ok((unlogged, fingerprint, rows.collect()))
     }
 
     pub(super) fn analyze(fingerprint: Vec<u8>, definitions: &[Row]) -> Self {

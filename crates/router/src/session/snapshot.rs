@@ -7,6 +7,7 @@ use super::lexer;
 use super::obstacle::Obstacle;
 use super::script::{Reply, Row, Script};
 use super::statements::has_literal;
+use crate::lineage::Durability;
 
 // The client's `search_path` is in effect, so every name and operator has its schema.
 const SETTINGS: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE source OPERATOR(pg_catalog.=) 'session'";
@@ -202,6 +203,11 @@ impl Snapshot {
                     .any(|it| it.as_bytes().eq_ignore_ascii_case(name)),
                 _ => PLAIN_SETTINGS.split(' ').any(|it| it.as_bytes() == name),
             })
+    }
+
+    pub(super) fn durability(&self) -> Durability {
+        let setting = (self.settings.iter()).find(|(name, _)| Durability::is_setting(name));
+        setting.map_or_else(Durability::default, |(_, value)| Durability::of(value))
     }
 
     pub(super) fn has_prepares(&self) -> bool {

@@ -13,6 +13,7 @@ use super::snapshot::Snapshot;
 use super::statements::{Statement, Statements};
 use super::vocabulary::Vocabulary;
 use super::words::{self, Place};
+use crate::lineage::Durability;
 
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -82,6 +83,11 @@ impl State {
             Some(cause) => format!("{obstacle}, through {cause:?}"),
             None => obstacle.to_string(),
         }
+    }
+
+    /// Returns the weakest `synchronous_commit` that the session may have set.
+    pub(super) fn durability(&self) -> Durability {
+        self.past.durability
     }
 
     pub(super) fn may_hold_lock(&self) -> bool {
@@ -201,6 +207,9 @@ impl State {
         }
         for number in std::mem::take(&mut effect.name_parameters) {
             match parameter(values, number) {
+                Some(name) if Durability::is_setting(name) => {
+                    effect.durability = Durability::Unflushed
+                }
                 Some(name) => effect.add_name(name),
                 None => effect.prevent(Obstacle::ComputedName),
             }
@@ -293,6 +302,7 @@ impl State {
 
     /// Takes the result of a probe.
     pub(super) fn refresh(&mut self, snapshot: Snapshot, statements: &BTreeSet<Vec<u8>>) {
+        self.past.durability = self.past.durability.max(snapshot.durability());
         self.snapshot = snapshot;
         if !self.snapshot.has_prepares() {
             self.prepare_contexts.clear();

@@ -103,10 +103,6 @@ const TEXTS: &[(&str, &str)] = &[
     ("SELECT 1 INTO TEMP t", "changes"),
     ("CREATE TABLE pg_temp.t AS SELECT 1", "changes"),
     ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", "changes"),
-    ("CREATE UNLOGGED TABLE t AS SELECT 1", "unlogged_table"),
-    ("SELECT 1 INTO UNLOGGED t", "unlogged_table"),
-    ("ALTER TABLE t SET UNLOGGED", "unlogged_table"),
-    ("SELECT unlogged, 'unlogged table' FROM t", ""),
     ("SELECT dblink_connect ('x')", "dblink"),
     ("SELECT pg_backup_start('nightly')", "base_backup"),
     ("SELECT 'pg_backup_start(1)', 'query_to_xml(1)'", ""),
@@ -140,6 +136,29 @@ const TEXTS: &[(&str, &str)] = &[
     ("DO $$BEGIN EXECUTE 'SELECT setseed(1)'; END$$", "seed"),
     ("DO 'BEGIN PERFORM setseed(1); END'", "seed"),
 ];
+
+#[test]
+fn texts_show_the_weakest_synchronous_commit() {
+    use crate::lineage::Durability::*;
+    for (text, expected) in [
+        ("SHOW synchronous_commit", Replicated),
+        ("SET synchronous_commit TO 'remote_apply'", Replicated),
+        ("SET synchronous_commit = DEFAULT", Replicated),
+        ("SET \"synchronous_commit\" = LOCAL", Local),
+        ("BEGIN; SET LOCAL synchronous_commit TO off", Unflushed),
+        (
+            "SELECT set_config('synchronous_commit', 'on', true)",
+            Replicated,
+        ),
+        (
+            "SELECT set_config('synchronous_commit', $1, true)",
+            Unflushed,
+        ),
+    ] {
+        let effect = search(text.as_bytes(), &Stateful::default());
+        assert_eq!(effect.durability, expected, "{text}");
+    }
+}
 
 #[test]
 fn texts_show_their_effects() {

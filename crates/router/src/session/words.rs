@@ -8,6 +8,7 @@ use super::cursor::{Cursor, LOOKAHEAD_BYTES, MAX_NAME_BYTES, begins_with, is_wor
 use super::effect::Effect;
 use super::lexer::{self, Lexed, Span};
 use super::obstacle::Obstacle;
+use crate::lineage::Durability;
 
 /// The effects of a database's objects, by a word of their name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -240,6 +241,20 @@ fn is_known_statement(mut after: Cursor<'_>) -> bool {
         ])
 }
 
+/// Reads the value after the name `synchronous_commit` in `SET` or `set_config`.
+fn assigned_durability(mut after: Cursor<'_>) -> Durability {
+    while [&b"'"[..], b"\"", b"=", b",", b"::text"]
+        .iter()
+        .any(|it| after.symbol(it))
+        || after.keyword("to")
+    {}
+    match after.keyword("default") {
+        // The session's default counts in any case.
+        true => Durability::Replicated,
+        false => Durability::of(&after.rest[..word_length(after.rest)]),
+    }
+}
+
 /// Maximum distance between `LOCK` and its mode. It keeps the search of a long text linear.
 const MAX_LOCK_BYTES: usize = 256;
 
@@ -353,12 +368,12 @@ pub(super) fn scan(
                         .into_iter()
                         .any(|kind| after.keyword(kind));
             }
-            b"unlogged"
-                if follows("into")
-                    || follows("set")
-                    || after.any_keyword(&["table", "sequence"]) =>
+            b"synchronous_commit"
+                if ["set", "local", "session", "set_config"]
+                    .into_iter()
+                    .any(follows) =>
             {
-                effect.prevent(Obstacle::UnloggedTable)
+                effect.durability = effect.durability.max(assigned_durability(after))
             }
             b"load"
                 if is_body

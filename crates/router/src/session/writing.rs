@@ -9,12 +9,16 @@ pub(super) struct Writing {
     /// The open transaction has changed rows.
     has_written: bool,
     pub(super) has_committed: bool,
+    /// A transaction has ended, whatever its statements were.
+    pub(super) may_have_committed: bool,
     pub(super) error: Option<Box<WriteError>>,
 }
 
 impl Writing {
     /// Records the tag of a `CommandComplete`.
     pub(super) fn complete(&mut self, tag: &[u8], is_copy_in: bool) {
+        // A `BEGIN` can follow in the same batch, so that no `ReadyForQuery` shows the end of the transaction.
+        self.may_have_committed |= matches!(tag, b"CALL\0" | b"DO\0" | b"PREPARE TRANSACTION\0");
         match tag.first_chunk() {
             Some(b"INSERT" | b"UPDATE" | b"DELETE" | b"MERGE ") => {
                 self.has_written |= !tag.ends_with(b" 0\0");
@@ -28,6 +32,7 @@ impl Writing {
 
     pub(super) fn ready(&mut self, status: Status) {
         if status == Status::Idle {
+            self.may_have_committed = true;
             self.has_committed |= std::mem::take(&mut self.has_written);
         }
     }

@@ -11,6 +11,14 @@ const WAL_PAGE_SIZE: u64 = 8192;
 /// the rest is flushed, which takes 15 s on an idle primary. Such a position counts as this much lower, which covers all but huge records.
 const PARTIAL_RECORD_MARGIN: u64 = 8 * WAL_PAGE_SIZE;
 
+/// Returns the position up to which flushed WAL consists of whole records.
+pub(crate) fn whole_records(flushed: u64) -> u64 {
+    match flushed % WAL_PAGE_SIZE {
+        0 => flushed.saturating_sub(PARTIAL_RECORD_MARGIN),
+        _ => flushed,
+    }
+}
+
 pub(super) struct Positions {
     max_lag: Duration,
     /// The oldest sample comes first.
@@ -32,10 +40,7 @@ impl Positions {
         if last.is_some_and(|(at, _)| at >= primary.at) {
             return;
         }
-        let position = match primary.position % WAL_PAGE_SIZE {
-            0 => primary.position.saturating_sub(PARTIAL_RECORD_MARGIN),
-            _ => primary.position,
-        };
+        let position = whole_records(primary.position);
         self.samples
             .push_back((primary.at, position.max(last.map_or(0, |(_, it)| it))));
         // A replica's observation may be older than the primary's, so keep more than `max_lag`.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use primacy_model::routing::{DrainNotice, DrainPhase, Port, RoutingResponse};
 
 use self::lag::Positions;
+pub(crate) use self::lag::whole_records;
 use crate::routes::Order;
 
 /// Maximum time for which a seal holds sessions. A takeover is faster, and a standby without the store stays sealed indefinitely.
