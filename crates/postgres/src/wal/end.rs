@@ -14,6 +14,8 @@ use crate::{Error, OperationLimit, Server};
 const COMMIT_SEARCH_BYTES: u64 = 24 << 20;
 const PAGE_BYTES: u64 = 8192;
 const PAGE_HEADER_BYTES: u64 = 24;
+/// The header of the first page of a segment.
+const LONG_PAGE_HEADER_BYTES: u64 = 40;
 
 /// The position up to which a standby can replay without another server.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +86,7 @@ impl Server {
             let is_commit = |it: &Record| !it.description.starts_with("ABORT ");
             end = parse_record(line)
                 .filter(is_commit)
-                .map(|it| it.least_end())
+                .map(|it| it.end(size))
                 .or(end);
         };
         let options = ["-r", "Transaction"];
@@ -113,9 +115,18 @@ impl Server {
 }
 
 impl Record {
-    /// Returns a position in the record's last page, and not beyond its end. A standby receives whole records, or whole pages.
-    fn least_end(&self) -> Lsn {
-        Lsn(self.lsn.0 + self.length + self.length / PAGE_BYTES * PAGE_HEADER_BYTES)
+    /// Returns the position after the record's last byte. Its length omits the header of each page on which it continues.
+    fn end(&self, segment_size: u64) -> Lsn {
+        let mut page_end = (self.lsn.0 + 1).next_multiple_of(PAGE_BYTES);
+        let mut end = self.lsn.0 + self.length;
+        while page_end < end {
+            end += match page_end % segment_size {
+                0 => LONG_PAGE_HEADER_BYTES,
+                _ => PAGE_HEADER_BYTES,
+            };
+            page_end += PAGE_BYTES;
+        }
+        Lsn(end)
     }
 }
 
@@ -143,6 +154,31 @@ fn end_by_error(start: Lsn, errors: &str) -> Option<Lsn> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_ends_after_the_headers_of_its_pages() {
+        const SEGMENT: u64 = 16 << 20;
+        const PAGE: u64 = PAGE_BYTES;
+        for (start, length, end) in [
+            (PAGE + 24, 34, PAGE + 58),
+            (PAGE - 40, 40, PAGE),
+            (PAGE - 40, 41, PAGE + 25),
+            (PAGE - 8, 8176, 2 * PAGE),
+            (PAGE - 8, 8177, 2 * PAGE + 25),
+            (PAGE - 8, 8 + 1000 * 8168 + 1, 1001 * PAGE + 25),
+            (SEGMENT - 8, 8160, SEGMENT + PAGE),
+            (SEGMENT - 8, 8161, SEGMENT + PAGE + 25),
+        ] {
+            let record = Record {
+                lsn: Lsn(start),
+                previous: Lsn::ZERO,
+                length,
+                resource_manager: "Transaction".into(),
+                description: "COMMIT".into(),
+            };
+            assert_eq!(record.end(SEGMENT), Lsn(end), "{length} bytes at {start}");
+        }
+    }
 
     #[test]
     fn the_end_lies_after_the_last_valid_record() {
