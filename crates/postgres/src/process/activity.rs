@@ -18,6 +18,19 @@ pub(crate) fn waits_for_disk(pid: i32) -> bool {
     stat.is_ok_and(|it| it.state == 'D')
 }
 
+/// Returns whether a process sleeps, and has handled all signals that it was sent. A stopped or starved process does not count as
+/// sleeping, and a frozen one keeps its signals pending.
+pub(crate) fn sleeps_without_signals(pid: i32) -> bool {
+    // Sandboxes such as gVisor omit fields without which `procfs` refuses the file.
+    let status = crate::read_lossy(format!("/proc/{pid}/status")).unwrap_or_default();
+    let field = |name: &str| {
+        let mut lines = status.lines();
+        lines.find_map(|it| Some(it.strip_prefix(name)?.trim()))
+    };
+    let is_empty = |mask: &str| mask.bytes().all(|digit| digit == b'0');
+    field("State:").is_some_and(|it| it.starts_with('S')) && field("ShdPnd:").is_none_or(is_empty)
+}
+
 /// The TCP connections of this host.
 pub(crate) struct Connections(Vec<TcpNetEntry>);
 

@@ -14,7 +14,8 @@
 //! The postmaster signals all processes before it accepts another connection, so after the response to a new connection each
 //! process has the signal. From then on, a process has read the files if it
 //!
-//! * is seen idle: it handles the signal before anything else when it wakes up, or
+//! * is an idle walsender: it releases no commit before it has handled the signal, or
+//! * is the checkpointer, and has gone from one idle wait to another (see [`Round`]), or
 //! * has made progress three times: a round of its loop changes the WAL position, or the number of written buffers, at most
 //!   twice, and each round begins with the files, or
 //! * has started since.
@@ -29,9 +30,12 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use primacy_model::{Lsn, Readiness};
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
 use crate::config::listening::local_host;
+use crate::process::activity::sleeps_without_signals;
+use crate::process::postmaster;
 use crate::sql::session::readiness;
 use crate::{Error, LocalAddress, Server};
 
@@ -44,6 +48,37 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 const STATISTICS_MAX_AGE: Duration = Duration::from_millis(600);
 /// Changes of a process's position that prove that it has begun another round.
 const CHANGES_OF_A_ROUND: u32 = 3;
+/// Time for which an idle checkpointer is watched closely after its signal. It needs about a millisecond, and a promotion waits for it.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The evidence that an idle checkpointer has run a round of its loop, which begins with the files.
+///
+/// Its wait event alone proves nothing. A checkpointer that gets no processor time stays idle, and commits wait for no standby meanwhile.
+#[derive(Clone, Copy, PartialEq)]
+enum Round {
+    NotRequested,
+    /// It was idle, and then got a signal. The reload's signal is not enough, because the end of a checkpoint can swallow its wakeup.
+    Requested(i32),
+    /// It has handled that signal, and has slept since. So it has left its idle wait, and the next one follows a round.
+    Begun,
+}
+
+impl Round {
+    /// Gathers further evidence about a checkpointer that was just seen idle.
+    async fn advance(self, pid: i32) -> Self {
+        if self != Round::Requested(pid) {
+            postmaster::kill(pid, Signal::HUP);
+        }
+        let until = Instant::now() + ROUND_TIMEOUT;
+        while !sleeps_without_signals(pid) {
+            if Instant::now() >= until {
+                return Round::Requested(pid);
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        Round::Begun
+    }
+}
 
 impl Server {
     /// Overrides the configured value in future configuration files; `None` omits the parameter. Does not affect a running server.
@@ -130,8 +165,21 @@ impl Server {
         let began = Instant::now();
         // Process id to its position, and how often that has changed.
         let mut waited_for: Option<BTreeMap<String, (String, u32)>> = None;
+        let mut round = Round::NotRequested;
         loop {
-            let rows = self.query(&busy_processes(major), deadline).await?;
+            let mut rows = self.query(&busy_processes(major), deadline).await?;
+            let checkpointer = rows.iter().position(|row| row.get(2) == Some("t"));
+            let idle = checkpointer.filter(|it| rows[*it].get(3) == Some("t"));
+            match idle.and_then(|it| Some((it, rows[it].get(0)?.parse().ok()?))) {
+                Some((index, _)) if round == Round::Begun => drop(rows.remove(index)),
+                Some((_, pid)) => {
+                    round = round.advance(pid).await;
+                    if round == Round::Begun {
+                        continue;
+                    }
+                }
+                None => {}
+            }
             let mut busy: BTreeMap<String, (String, u32)> = rows
                 .iter()
                 .filter_map(|row| {
@@ -150,14 +198,17 @@ impl Server {
                     *changes < CHANGES_OF_A_ROUND
                 });
             }
-            if busy.is_empty() {
+            if busy.is_empty() && checkpointer.is_some() {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let pids = busy.into_keys().join(", ");
-                return Err(late(format!("the processes {pids}")));
+                return Err(late(match checkpointer {
+                    Some(_) => format!("the processes {}", busy.into_keys().join(", ")),
+                    None => "the checkpointer, which is still starting,".into(),
+                }));
             }
-            waited_for = Some(busy);
+            // A checkpointer that is not listed yet may have inherited the old value.
+            waited_for = checkpointer.map(|_| busy);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -188,19 +239,21 @@ impl Server {
     }
 }
 
-/// The processes that can acknowledge commits and are not idle, each with a position that grows while it works.
+/// The checkpointer, and the walsenders that can acknowledge commits and are not idle. The columns are the process id, a position that
+/// grows while the process works, whether it is the checkpointer, and whether that is idle.
 fn busy_processes(major: u32) -> String {
     let written = match major {
         17.. => "buffers_written FROM pg_catalog.pg_stat_checkpointer",
         _ => "buffers_checkpoint FROM pg_catalog.pg_stat_bgwriter",
     };
     format!(
-        "SELECT a.pid, coalesce(r.sent_lsn::text, (SELECT {written})::text) \
+        "SELECT a.pid, coalesce(r.sent_lsn::text, (SELECT {written})::text), a.backend_type = 'checkpointer', \
+             a.wait_event = 'CheckpointerMain' \
          FROM pg_catalog.pg_stat_activity a LEFT JOIN pg_catalog.pg_stat_replication r USING (pid) \
-         WHERE (a.backend_type = 'checkpointer' \
-             OR NOT pg_catalog.pg_is_in_recovery() AND r.state IN ('streaming', 'stopping') \
-                AND (r.sync_priority > 0 OR r.flush_lsn IS NULL)) \
-         AND (pg_catalog.lower(a.wait_event) IN ('checkpointermain', 'walsendermain', 'walsenderwaitforwal', \
-             'walsenderwritedata', 'waitforstandbyconfirmation')) IS NOT TRUE"
+         WHERE a.backend_type = 'checkpointer' \
+         OR NOT pg_catalog.pg_is_in_recovery() AND r.state IN ('streaming', 'stopping') \
+             AND (r.sync_priority > 0 OR r.flush_lsn IS NULL) \
+             AND (pg_catalog.lower(a.wait_event) IN ('walsendermain', 'walsenderwaitforwal', 'walsenderwritedata', \
+                 'waitforstandbyconfirmation')) IS NOT TRUE"
     )
 }

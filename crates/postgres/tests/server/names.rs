@@ -196,6 +196,38 @@ server_test!(
     }
 );
 
+server_test!(names, an_idle_checkpointer_must_have_run, {
+    use nix::sys::signal::{Signal, kill};
+    let scratch = Scratch::new();
+    let primary = scratch.primary("pg1").await;
+    let standby = scratch.standby("pg2", &primary).await;
+    for (node, is_primary) in [(&primary, true), (&standby, false)] {
+        let change = async |deadline| match is_primary {
+            true => (node
+                .server
+                .set_synchronous_standby_names(Some("pg3"), deadline)
+                .await)
+                .map(drop),
+            false => {
+                node.server
+                    .prepare_synchronous_standby_names(Some("pg3"), deadline)
+                    .await
+            }
+        };
+        let of_checkpointer = |column| {
+            format!("SELECT {column} FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
+        };
+        until_sql(node, &of_checkpointer("wait_event = 'CheckpointerMain'")).await;
+        let pid = nix::unistd::Pid::from_raw(node.sql(&of_checkpointer("pid")).parse().unwrap());
+        kill(pid, Signal::SIGSTOP).unwrap();
+        let suspended = change(Instant::now() + Duration::from_secs(3)).await;
+        kill(pid, Signal::SIGCONT).unwrap();
+        assert!(suspended.is_err(), "the names count as in effect");
+        assert_eq!(node.sql("SHOW synchronous_standby_names"), "pg3");
+        change(soon()).await.unwrap();
+    }
+});
+
 server_test!(names, application_names_reach_the_primary_as_they_are, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
