@@ -38,6 +38,7 @@ mod startup;
 mod steps;
 pub mod store_keys;
 mod stores;
+mod subscriptions;
 mod supervisor;
 mod transient;
 mod upgrade;

@@ -1,4 +1,4 @@
-//! Reports the subscriptions whose rows a synchronous failover can lose.
+//! Reports the subscriptions whose rows a synchronous failover can lose, because [`crate::subscriptions`] has not changed them.
 //!
 //! Roles and databases with the same setting are an operator's choice, so only the verdict of `check` names them.
 

@@ -191,6 +191,9 @@ pub(super) async fn serve(
         config.name
     );
     crate::archive::spawn(&server, &published.subscribe());
+    let subscriptions =
+        crate::subscriptions::keep_synchronous(server.clone(), published.subscribe());
+    tokio::spawn(subscriptions);
     tokio::spawn(monitor.run(check_queue));
     tokio::spawn(crate::overload::watch_renewals(published.subscribe()));
     tokio::spawn(verdicts);

@@ -393,6 +393,7 @@ fn status_query(major: u32, slots: bool) -> String {
              conninfo FROM pg_stat_get_wal_receiver() WHERE pid IS NOT NULL) w), \
          'target_timeline', CASE WHEN r.recovery THEN current_setting('recovery_target_timeline') END, \
          'restore_command', current_setting('restore_command'), \
+         'sync_replication_slots', current_setting('sync_replication_slots', true) = 'on', \
          'archives', current_setting('archive_mode') = 'on' AND (current_setting('archive_library', true) <> '' \
              OR current_setting('archive_command') NOT IN ('true', '/bin/true', '/usr/bin/true')), \
          'max_slot_wal_keep_size', pg_size_bytes(current_setting('max_slot_wal_keep_size', true)), \
@@ -445,6 +446,7 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
             .ok()
             .and_then(Timeline::known),
         restore_command: !text(&json["restore_command"]).is_empty(),
+        sync_replication_slots: json["sync_replication_slots"] == true,
         synchronous_commit: text(&json["synchronous_commit"]),
         asynchronous_writers: Vec::new(),
         synchronous_standby_names: text(&json["synchronous_standby_names"]),
