@@ -81,6 +81,9 @@ pub enum Error {
         address: String,
         identifier: SystemIdentifier,
     },
+    /// The operation would remove WAL that neither the archive nor another member has.
+    #[error("{0}")]
+    OnlyCopyOfWal(String),
     /// The state of the server or its files does not allow the operation.
     #[error("{0}")]
     NotPossible(String),

@@ -76,8 +76,12 @@ impl Server {
                 kill,
             )
             .await?;
-        if let Err(error) = self.keep_unarchived_wal(&until).await {
-            tracing::warn!("cannot look for WAL that waits for the archive: {error}");
+        match self.keep_unarchived_wal(&until).await {
+            Err(error) if matches!(error, Error::OnlyCopyOfWal(_)) || error.is_cancelled() => {
+                return Err(error);
+            }
+            Err(error) => tracing::warn!("cannot look for WAL that waits for the archive: {error}"),
+            Ok(()) => {}
         }
         self.keep_certificates(Instant::now() + FILES_TIMEOUT)
             .await?;

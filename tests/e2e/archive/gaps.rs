@@ -224,6 +224,47 @@ async fn wal_beyond_the_limit_is_a_gap_until_the_former_primary_returns() -> Res
     Ok(())
 }
 
+/// Kills a primary that has `count` WAL files for an unavailable archive, and no place to keep them. The standby retains three files.
+/// Returns when its successor leads and its agent runs again.
+async fn return_without_space(count: usize) -> Result<(TestCluster, usize, Vec<String>)> {
+    let limit = json!({"parameters": {"max_slot_wal_keep_size": "96MB"}});
+    let builder = restoring_pair().merge_dynamic("postgresql", &limit);
+    let mut cluster = builder.start().await?;
+    let old = cluster.wait_fast_failover().await?;
+    catch_up(&cluster, old).await?;
+    shell(&cluster, old, "touch ../down data.unarchived")?;
+    let files = fill(&cluster, old, count).await?;
+    restartpoints(&cluster, old).await?;
+    cluster.agents[old].kill_node().await?;
+    cluster.wait_new_leader(old).await?;
+    cluster.start_agent(old)?;
+    Ok((cluster, old, files))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_with_the_only_copy_waits_for_the_archive() -> Result<()> {
+    let (cluster, old, files) = return_without_space(6).await?;
+    let kept = format!("{} to {} are not archived", files[0], files[2]);
+    wait_check(&cluster, |report| report.contains(&kept)).await?;
+    shell(&cluster, old, "rm ../down")?;
+    fill(&cluster, 1 - old, 1).await?;
+    wait_archived(&cluster, &files).await?;
+    cluster.wait_healthy().await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_whose_files_the_leader_has_rejoins_at_once() -> Result<()> {
+    let (cluster, old, files) = return_without_space(2).await?;
+    cluster.wait_healthy().await?;
+    shell(&cluster, old, "rm ../down")?;
+    fill(&cluster, 1 - old, 1).await?;
+    wait_archived(&cluster, &files).await?;
+    cluster.pass();
+    Ok(())
+}
+
 /// Like Patroni, a leader without an archive publishes no progress. One of the files is incomplete in the archive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_published_position_the_archive_is_searched() -> Result<()> {

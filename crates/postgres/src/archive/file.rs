@@ -29,6 +29,10 @@ impl Commands {
         !Repository::new("", &self.archive).is_archive
     }
 
+    pub(super) fn can_archive(&self) -> bool {
+        !self.archive.is_empty()
+    }
+
     pub(super) fn can_restore(&self) -> bool {
         !self.restore.is_empty()
     }
@@ -63,7 +67,7 @@ impl Server {
         file: &str,
         until: &OperationLimit,
     ) -> Result<Push, Error> {
-        if commands.archive.is_empty() {
+        if !commands.can_archive() {
             return Err(Error::Configuration("archive_command is empty".into()));
         }
         let data_dir = &self.settings().data_dir;

@@ -3,18 +3,21 @@
 //! A standby removes them without archiving them, and pg_rewind and a new copy of the data remove them at once. So the files
 //! are first copied to a directory beside the data directory, from which the agent archives them. This directory has the
 //! layout of `pg_wal`, because pgBackRest and WAL-G look for `archive_status` beside the file that they archive.
+//!
+//! A file may fit nowhere, for example if `pg_wal` is a full mount point. The member then neither follows, nor is rewound or cloned,
+//! unless the leader has that file.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use primacy_model::{Lsn, SystemIdentifier};
+use primacy_model::{ArchivedWal, ControlData, Lsn, SystemIdentifier};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::file::Push;
+use super::file::{Commands, Push};
 use super::status::{mark_done, status, waiting};
 use super::timelines::{is_segment, segment_start};
 use super::{CHECK_TIMEOUT, describe};
@@ -30,23 +33,15 @@ pub(super) static KEPT: Notify = Notify::const_new();
 
 impl Server {
     /// Keeps the waiting WAL files of a stopped primary that is about to follow another one: its first restartpoint would remove them.
-    /// Failures are only logged, because the files are looked for again when the server streams.
-    pub(crate) async fn keep_wal_before_following(&self, cancel: &CancellationToken) {
+    ///
+    /// Errors: [`Error::OnlyCopyOfWal`]. Other failures are only logged, because the files are looked for again when the server streams.
+    pub(crate) async fn keep_wal_before_following(
+        &self,
+        cancel: &CancellationToken,
+    ) -> Result<(), Error> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let kept = async {
-            // The files in a backup are its source's, which archives them.
-            let waits = self.in_data_dir("reading archive_status", deadline, |data_dir| {
-                Ok(!is_backup(data_dir) && !waiting(&data_dir.join("pg_wal"))?.is_empty())
-            });
-            if !waits.await?
-                || !self
-                    .control_file(deadline)
-                    .await?
-                    .data
-                    .state
-                    .is_a_primarys()
-                || self.value_after_start("archive_mode", deadline).await? == "always"
-            {
+            if !self.has_wal_to_keep(deadline).await? {
                 return Ok(());
             }
             let until = OperationLimit {
@@ -55,9 +50,32 @@ impl Server {
             };
             self.keep_unarchived_wal(&until).await
         };
-        if let Err(error) = kept.await {
-            tracing::warn!("cannot keep WAL for the archive: {}", describe(&error));
+        match kept.await {
+            Err(error @ Error::OnlyCopyOfWal(_)) => return Err(error),
+            Err(error) => tracing::warn!("cannot keep WAL for the archive: {}", describe(&error)),
+            Ok(()) => {}
         }
+        Ok(())
+    }
+
+    /// Returns whether this former primary has waiting WAL files, which it would remove when it follows another server.
+    pub(crate) async fn has_wal_to_keep(&self, deadline: Instant) -> Result<bool, Error> {
+        let read = |data_dir: &Path| {
+            // The files in a backup are its source's, which archives them.
+            let waits = !is_backup(data_dir) && !waiting(&data_dir.join("pg_wal"))?.is_empty();
+            Ok((waits, WalMarker::FormerPrimary.is_set(data_dir)))
+        };
+        let (waits, is_marked) =
+            (self.in_data_dir("reading archive_status", deadline, read)).await?;
+        Ok(waits
+            && (is_marked
+                || self
+                    .control_file(deadline)
+                    .await?
+                    .data
+                    .state
+                    .is_a_primarys())
+            && self.value_after_start("archive_mode", deadline).await? != "always")
     }
 
     /// Returns how many WAL files in the data directory wait for the archive.
@@ -70,7 +88,9 @@ impl Server {
 
     /// Copies the WAL files of a former primary that wait for the archive to a place that survives a rewind and a new copy.
     /// Files that do not fit on the disk are archived at once if the server is stopped, or else moved. Logs one error that
-    /// names the files that are lost.
+    /// names the files that are left.
+    ///
+    /// Errors: [`Error::OnlyCopyOfWal`] if the leader may lack one of those. The caller must neither erase nor recycle WAL then.
     pub(crate) async fn keep_unarchived_wal(&self, until: &OperationLimit) -> Result<(), Error> {
         let _keeping = KEEPING.lock().await;
         let kept = self.copy_unarchived_wal(until).await;
@@ -83,7 +103,7 @@ impl Server {
         let wal = data_dir.join("pg_wal");
         let (listed, marked) = (wal.clone(), data_dir.clone());
         let rewinding = self.memory(|memory| memory.rewinding);
-        let (waiting, marked, is_standby) = self
+        let (mut waiting, marked, is_standby) = self
             .disk("reading archive_status", until.deadline, move || {
                 // An interrupted pg_rewind leaves incomplete files of its source. This member's own were kept before it began.
                 if rewinding || Unfinished::Rewind.is_marked(&marked) {
@@ -111,10 +131,22 @@ impl Server {
         }
         let segment_size = self.segment_size(until.deadline).await?;
         let library = self.value_after_start("archive_library", until.deadline);
-        if library.await.is_ok_and(|library| !library.is_empty()) {
+        let has_library = library.await.is_ok_and(|library| !library.is_empty());
+        let published = self.memory(|memory| memory.archived_by_leader.clone());
+        let inherited = inherited_since(published.as_ref(), &control, &waiting);
+        // The files of a mere standby are also on its primary. The leader has every history file, and recovery needs no partial segment.
+        let is_only_copy = |file: &String| {
+            let start = segment_start(file, segment_size).filter(|_| is_primary || marked);
+            start.is_some_and(|start| inherited.is_none_or(|since| start < since.0))
+        };
+        if has_library {
             let reason = "archive_library works only while this member is the primary";
             self.report_lost(&waiting, reason, segment_size);
-            return Ok(());
+            // An operator has to archive what is kept.
+            waiting.retain(is_only_copy);
+            if waiting.is_empty() {
+                return Ok(());
+            }
         }
 
         let kept = directory(&data_dir, control.system_identifier.as_ref());
@@ -157,13 +189,34 @@ impl Server {
                 kept.display()
             );
         }
-        if !left.is_empty() && !self.process(until.deadline).await?.is_alive() {
-            left = self.archive_in_place(left, &mut problem, until).await?;
+        if left.is_empty() {
+            return Ok(());
         }
-        if !left.is_empty() {
-            left = self.move_unneeded(left, false, until.deadline).await?;
+        let is_stopped = !self.process(until.deadline).await?.is_alive();
+        let commands = self.archive_commands(until.deadline).await;
+        let mut duplicates = Vec::new();
+        if is_stopped && !has_library {
+            (left, duplicates) = self
+                .archive_in_place(&commands, left, &mut problem, until)
+                .await?;
         }
-        if !left.is_empty() {
+        left = self.move_unneeded(left, false, until.deadline).await?;
+        let mut at_risk = left.clone();
+        at_risk.retain(|it| is_only_copy(it) && !duplicates.contains(it));
+        // Without a command or a library, there is no archive that would ever take the files.
+        if let Some((first, last)) = at_risk.first().zip(at_risk.last())
+            && (has_library || commands.can_archive())
+        {
+            return Err(Error::OnlyCopyOfWal(format!(
+                "the WAL files {first} to {last} are not archived, and may have no other copy ({problem}). This member keeps them, and \
+                 rejoins the cluster when it can archive or copy them. Repair the archive, or provide {} MB of disk space in {}. To give up \
+                 point-in-time recovery beyond these files, delete their .ready files in {}",
+                2 * (at_risk.len() as u64 + 1) * (segment_size >> 20),
+                kept.display(),
+                wal.join("archive_status").display()
+            )));
+        }
+        if !left.is_empty() && !has_library {
             self.report_lost(&left, &problem, segment_size);
         }
         Ok(())
@@ -206,18 +259,19 @@ impl Server {
         Ok(())
     }
 
-    /// Archives files of a stopped server from `pg_wal`, up to the first failure. Returns the files that are left.
+    /// Archives files of a stopped server from `pg_wal`, up to the first failure. Returns the files that are left, and those of them that
+    /// `restore_command` returns.
     async fn archive_in_place(
         &self,
+        commands: &Commands,
         files: Vec<String>,
         problem: &mut String,
         until: &OperationLimit,
-    ) -> Result<Vec<String>, Error> {
-        let commands = self.archive_commands(until.deadline).await;
+    ) -> Result<(Vec<String>, Vec<String>), Error> {
         let wal = self.settings().data_dir.join("pg_wal");
         let mut doubtful = Vec::new();
         for (index, file) in files.iter().enumerate() {
-            match self.archive_file(&commands, &wal, file, until).await {
+            match self.archive_file(commands, &wal, file, until).await {
                 Ok(Push::MaybeDuplicate(_)) => doubtful.push(file.clone()),
                 Ok(Push::Accepted) => {
                     let (wal, file) = (wal.clone(), file.clone());
@@ -228,12 +282,29 @@ impl Server {
                 Err(error) if error.is_cancelled() => return Err(error),
                 Err(error) => {
                     *problem = format!("{problem}; {}", describe(&error));
-                    return Ok([&doubtful[..], &files[index..]].concat());
+                    return Ok(([&doubtful[..], &files[index..]].concat(), doubtful));
                 }
             }
         }
-        Ok(doubtful)
+        Ok((doubtful.clone(), doubtful))
     }
+}
+
+/// Returns the position from which a later primary has this member's WAL, or knows that the archive has it.
+///
+/// `/status` shows this member's own record until a successor has replaced it. The control file names a new timeline only after a
+/// checkpoint, so the timelines of the waiting files count too.
+fn inherited_since(
+    published: Option<&ArchivedWal>,
+    control: &ControlData,
+    waiting: &[String],
+) -> Option<Lsn> {
+    let published = published?;
+    let timeline = format!("{:08X}", published.timeline.0);
+    let is_successors = control.system_identifier.as_ref() == Some(&published.system)
+        && control.checkpoint_timeline < Some(published.timeline)
+        && waiting.iter().all(|file| *file < timeline);
+    is_successors.then_some(published.since)
 }
 
 /// `/var/lib/postgresql/15/main.unarchived`
@@ -258,6 +329,7 @@ pub(super) fn directories(data_dir: &Path, cluster: Option<&SystemIdentifier>) -
 }
 
 /// Creates the directories, and returns how much of the disk must stay free: a rewind or a new copy needs space as well.
+/// The files that are already kept count as free space, so that repeated attempts do not take half of the rest each time.
 pub(super) fn prepare(kept: &Path) -> io::Result<u64> {
     std::fs::create_dir_all(kept.join("archive_status"))?;
     sync(kept)?;
@@ -265,7 +337,11 @@ pub(super) fn prepare(kept: &Path) -> io::Result<u64> {
         // The agent may not be permitted to read the outer one.
         let _ = sync(parent);
     }
-    Ok(free(kept)? / 2)
+    let entries = std::fs::read_dir(kept)?.flatten();
+    let used: u64 = entries
+        .filter_map(|it| Some(it.metadata().ok()?.len()))
+        .sum();
+    Ok((free(kept)? + used) / 2)
 }
 
 pub(crate) fn free(directory: &Path) -> io::Result<u64> {

@@ -157,7 +157,7 @@ impl Server {
             ..request.clone()
         };
         if matches!(&request.recovery, Some(target) if target.primary.is_some()) {
-            self.keep_wal_before_following(&request.cancel).await;
+            self.keep_wal_before_following(&request.cancel).await?;
         }
         let error = match self.launch(request, &[]).await {
             Ok(started) => return Ok(started),

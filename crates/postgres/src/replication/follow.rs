@@ -105,6 +105,16 @@ impl Server {
             let is_pending = remembered.is_some_and(|it| it.get(name) != wanted.get(name));
             reload.extend(is_pending.then(|| name.to_owned()));
         }
+        // A former primary may have started without an upstream. It keeps its unarchived WAL during a start, when nothing recycles files.
+        let is_unset = |row: &SettingRow| {
+            row.name == "primary_conninfo" && row.setting.as_deref().is_none_or(str::is_empty)
+        };
+        if target.primary.is_some()
+            && actual.iter().any(is_unset)
+            && self.has_wal_to_keep(deadline).await.unwrap_or(false)
+        {
+            restart.push("unarchived WAL".into());
+        }
         if self.password_differs(target, deadline).await? {
             reload.push("passfile".into());
         }

@@ -308,7 +308,7 @@ impl WalsenderClient {
     }
 
     /// Runs a simple query. The connection is unusable after any error other than [`Error::Refused`].
-    async fn query(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, Error> {
+    pub(crate) async fn query(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, Error> {
         self.bounded(deadline, async |client| {
             client.send_query(sql).await?;
             client.answer().await
