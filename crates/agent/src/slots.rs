@@ -13,7 +13,7 @@ use crate::upstream::conninfo;
 /// ends an operation earlier; this limit only keeps operations from piling up.
 const SLOT_OPERATION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Creates and advances the logical slots of a database, in order. Continues after an error.
+/// Creates, changes, and advances the logical slots of a database, in order. Continues after an error.
 pub(crate) async fn change(
     server: &Server,
     database: String,
@@ -28,15 +28,23 @@ pub(crate) async fn change(
             for change in changes {
                 let deadline = Instant::now() + SLOT_OPERATION_TIMEOUT;
                 let result = match &change {
-                    LogicalSlotChange::Create { name, plugin } => {
-                        match session.create(name, plugin, deadline).await {
-                            Ok(true) => {
-                                tracing::info!("created logical replication slot {name}");
-                                Ok(())
-                            }
-                            Ok(false) => Err(exists(name)),
-                            Err(error) => Err(error),
+                    LogicalSlotChange::Create {
+                        name,
+                        plugin,
+                        failover,
+                    } => match session.create(name, plugin, *failover, deadline).await {
+                        Ok(true) => {
+                            tracing::info!("created logical replication slot {name}");
+                            Ok(())
                         }
+                        Ok(false) => Err(exists(name)),
+                        Err(error) => Err(error),
+                    },
+                    LogicalSlotChange::SetFailover { name, failover } => {
+                        let changed = server.set_failover_option(name, *failover, deadline).await;
+                        changed.inspect(|()| {
+                            tracing::info!("set the option failover of logical replication slot {name} to {failover}");
+                        })
                     }
                     LogicalSlotChange::Advance { name, to } => {
                         let moved = session.advance(name, *to, deadline).await;
@@ -119,7 +127,9 @@ pub(crate) async fn fetch(
             slot.name == file.name && slot.database == file.database && slot.plugin == file.plugin
         })
     };
-    files.retain(|file| wanted(file).is_some());
+    files.retain(|file| {
+        wanted(file).is_some_and(|slot| !(file.failover && slot.skips_failover_slot))
+    });
     server.has_room_for_slots(&files, deadline).await?;
     files.sort_by_key(|file| file.restart_lsn);
     let mut gaps = Vec::new();

@@ -152,6 +152,8 @@ pub struct PermanentSlot {
     pub kind: SlotKind,
     /// The type of cluster that the slot is meant for. `None` means both.
     pub cluster_type: Option<ClusterType>,
+    /// A logical slot may be a failover slot of PostgreSQL. Only `failover: false` forbids that.
+    pub allows_failover_option: bool,
 }
 
 /// Value of `cluster_type` of a permanent slot.
@@ -493,6 +495,7 @@ impl PermanentSlot {
         let physical = PermanentSlot {
             kind: SlotKind::Physical,
             cluster_type: None,
+            allows_failover_option: true,
         };
         if !truthy(value) {
             return Some(physical);
@@ -514,7 +517,11 @@ impl PermanentSlot {
             Some("standby") => Some(ClusterType::Standby),
             _ => None,
         };
-        Some(PermanentSlot { kind, cluster_type })
+        Some(PermanentSlot {
+            kind,
+            cluster_type,
+            allows_failover_option: spec.get("failover").and_then(parse_bool) != Some(false),
+        })
     }
 }
 

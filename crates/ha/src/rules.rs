@@ -956,7 +956,8 @@ rules! {
 
     SlotsChange = "slots.change" {
         condition: "Replication slots are created, advanced, and dropped so that they match the members and the configuration. The leader \
-                    drops an unknown slot after `member_slots_ttl` without a consumer, and never that of a subscription's table copy.",
+                    drops an unknown slot after `member_slots_ttl` without a consumer, and never that of a subscription's table copy. \
+                    In synchronous mode, it makes declared logical slots failover slots from PostgreSQL 17 on.",
         reason: "A member that may lead keeps the WAL that others and the archive need after a failover. Its slots are slightly behind the primary's, so \
                  consumers may receive some changes twice.",
         remedy: "To keep a slot of another tool, add it to `ignore_slots` or `slots`.",

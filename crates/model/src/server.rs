@@ -190,6 +190,8 @@ pub struct WalStatus {
     pub fixed_timeline: Option<Timeline>,
     /// `restore_command` is set.
     pub restore_command: bool,
+    /// `sync_replication_slots` is on, so PostgreSQL itself copies failover slots to the primary's direct standbys.
+    pub sync_replication_slots: bool,
     pub synchronous_commit: String,
     /// The exceptions from `synchronous_commit` that the catalogs show.
     pub asynchronous_writers: Vec<crate::AsynchronousWriter>,

@@ -156,7 +156,7 @@ pub(super) static GROUPS: &[Group] = &[
             "forgotten_member" Unchecked(&Text), Unset, Live =>
                 "Member that `primacy forget` is removing. The command sets this value while it runs, so that the agents drop the absent member's replication slot.";
             "slots" Unchecked(&Map), Unset, Live =>
-                "Permanent replication slots, which the agents keep on every member that is eligible for promotion. Give each slot name either `type: physical`, or `type: logical` together with `database` and `plugin`. To limit a slot to one kind of cluster, set its `cluster_type` to `primary` or `standby`.";
+                "Permanent replication slots, which the agents keep on every member that is eligible for promotion. Give each slot name either `type: physical`, or `type: logical` together with `database` and `plugin`. To limit a slot to one kind of cluster, set its `cluster_type` to `primary` or `standby`. In synchronous mode on PostgreSQL 17 or later, a logical slot is a failover slot, whose consumer waits for the synchronous standbys. Give the slot `failover: false` if its consumer must not wait.";
             "permanent_slots" OldName("slots"), Unset, Live => "";
             "permanent_replication_slots" OldName("slots"), Unset, Live => "";
             "ignore_slots" Unchecked(&List(&Map)), Unset, Live =>

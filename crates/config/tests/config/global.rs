@@ -520,7 +520,7 @@ fn slots() {
             "phys": null,
             "zero": 0,
             "typed": {"type": "physical", "cluster_type": "standby"},
-            "log": {"database": "d", "plugin": "pgoutput", "lsn": 5},
+            "log": {"database": "d", "plugin": "pgoutput", "lsn": 5, "failover": "off"},
             "half": {"database": "d"},
             "bad": {"type": "logical", "database": "d"},
             "worse": 5,
@@ -530,6 +530,8 @@ fn slots() {
     }));
     let names: Vec<_> = global.permanent_slots.keys().collect();
     assert_eq!(names, ["phys", "zero", "typed", "log", "half"]);
+    let allows = |name: &str| global.permanent_slots[name].allows_failover_option;
+    assert!(allows("half") && !allows("log"));
     assert_eq!(
         global.permanent_slots["typed"].cluster_type,
         Some(ClusterType::Standby)

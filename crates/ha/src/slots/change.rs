@@ -23,7 +23,11 @@ pub enum LogicalSlotChange {
         name: String,
         /// Output plugin.
         plugin: String,
+        /// PostgreSQL's option of that name.
+        failover: bool,
     },
+    /// Change the option `failover` on a primary. That disconnects the slot's consumer.
+    SetFailover { name: String, failover: bool },
     /// Advance the slot on a standby.
     Advance { name: String, to: Lsn },
 }
@@ -38,6 +42,8 @@ pub struct LogicalSlot {
     pub plugin: String,
     /// The slot exists but its WAL is gone. A new copy helps only together with the WAL that the primary's slot needs.
     pub stuck: bool,
+    /// PostgreSQL itself would copy a failover slot to this standby, and a copy of the agent would block that.
+    pub skips_failover_slot: bool,
 }
 
 pub(crate) fn describe(changes: &[SlotChange]) -> String {
@@ -57,7 +63,12 @@ pub(crate) fn describe_logical(changes: &[LogicalSlotChange]) -> String {
     let words: Vec<String> = changes
         .iter()
         .map(|change| match change {
-            LogicalSlotChange::Create { name, plugin } => format!("create {name} with {plugin}"),
+            LogicalSlotChange::Create { name, plugin, .. } => {
+                format!("create {name} with {plugin}")
+            }
+            LogicalSlotChange::SetFailover { name, failover } => {
+                format!("set the option failover of {name} to {failover}")
+            }
             LogicalSlotChange::Advance { name, to } => format!("advance {name} to {to}"),
         })
         .collect();

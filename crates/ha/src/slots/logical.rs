@@ -5,11 +5,13 @@
 //! standby's physical slot, set by `hot_standby_feedback`, has reached that of the primary's logical slot and not passed the copy's. The
 //! standby must also have the WAL from the copy's `restart_lsn` on.
 //!
-//! From version 17 on, PostgreSQL synchronizes slots with the option `failover` itself. It stops doing so for all of them while the standby
-//! has another slot with the name of one, such as a copy from before the option was set.
+//! From version 17 on, they get the option `failover`, without which PostgreSQL lets their consumers run ahead of the standbys
+//! ([`super::consumers`]). With `sync_replication_slots`, PostgreSQL copies such slots to the primary's direct standbys itself. It stops
+//! doing so for all of them while the standby has another slot with the name of one, so the agent's copies give way there.
 
 use std::collections::BTreeMap;
 
+use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind, slot_name};
 
 use super::wanted::DesiredSlot;
@@ -25,6 +27,8 @@ use crate::{bootstrap, follow, operation};
 
 /// Passes between two searches for the primary's failover slots. Each needs a connection, and the option rarely changes.
 const SEARCH_PASSES: u32 = 6;
+/// The first version of PostgreSQL with failover slots, as `server_version_num`.
+const FAILOVER_SLOTS: u32 = 170_000;
 
 pub(super) fn decide(
     s: &Situation<'_>,
@@ -33,7 +37,7 @@ pub(super) fn decide(
     wanted: &BTreeMap<String, DesiredSlot>,
     why: &mut Reasons,
 ) -> Option<Step> {
-    if let Some(step) = in_background(s, existing, wanted, why) {
+    if let Some(step) = in_background(s, cluster, existing, wanted, why) {
         return Some(step);
     }
     if s.is_primary() {
@@ -50,6 +54,7 @@ pub(super) fn decide(
 /// Creates and advances logical slots, one database per step.
 fn in_background(
     s: &Situation<'_>,
+    cluster: &Cluster,
     existing: &[ReplicationSlot],
     wanted: &BTreeMap<String, DesiredSlot>,
     why: &mut Reasons,
@@ -64,9 +69,20 @@ fn in_background(
             None if s.is_primary() => Some(LogicalSlotChange::Create {
                 name: name.clone(),
                 plugin: plugin.clone(),
+                failover: failover_option(s, cluster, name) == Some(true),
             }),
-            Some(slot) if !s.is_primary() => advance(s, slot, wanted),
-            _ => None,
+            None => None,
+            Some(slot) if s.is_primary() => {
+                let is_own = slot.kind == wanted.kind && !slot.lost && !is_ignored(s, slot);
+                let failover = failover_option(s, cluster, name);
+                let failover =
+                    failover.filter(|it| *it != slot.failover && is_own && !s.global.pause);
+                failover.map(|failover| LogicalSlotChange::SetFailover {
+                    name: name.clone(),
+                    failover,
+                })
+            }
+            Some(slot) => advance(s, slot, wanted),
         };
         if let Some(change) = change {
             work.entry(database).or_default().push(change);
@@ -84,6 +100,18 @@ fn in_background(
         database: database.clone(),
         changes,
     }))
+}
+
+/// Returns the option `failover` that a declared slot of this primary must have, or `None` if either value will do.
+fn failover_option(s: &Situation<'_>, cluster: &Cluster, name: &str) -> Option<bool> {
+    let wal = s.wal().filter(|wal| wal.server_version >= FAILOVER_SLOTS)?;
+    // Patroni and releases before 0.8.0 copy no failover slot, so a failover to such a member would lose the slot.
+    let reaches_all_standbys = wal.sync_replication_slots
+        || (s.others(cluster)).all(|member| member.data.is_of_release(0, 8));
+    match s.global.permanent_slots.get(name)?.allows_failover_option && reaches_all_standbys {
+        true => (s.global.synchronous_mode != SynchronousMode::Off).then_some(true),
+        false => Some(false),
+    }
 }
 
 /// Advances a standby's slot to the primary's position, but not beyond the local replay position.
@@ -122,6 +150,7 @@ fn copy(
     if s.global.pause || promised {
         return None;
     }
+    let skips_failover_slot = synchronizes(s, cluster);
     let slots: Vec<LogicalSlot> = wanted
         .iter()
         .filter_map(|(name, wanted)| {
@@ -137,11 +166,13 @@ fn copy(
             let findings = &s.memory.slots.findings;
             let stuck = s.memory.slots.lacks_wal(name) && !findings.far_behind.contains(name);
             let absent = existing.iter().all(|slot| slot.name != *name);
-            ((absent || stuck) && !findings.failover.contains(name)).then(|| LogicalSlot {
+            let is_skipped = skips_failover_slot && findings.failover.contains(name);
+            ((absent || stuck) && !is_skipped).then(|| LogicalSlot {
                 name: name.clone(),
                 database: database.clone(),
                 plugin: plugin.clone(),
                 stuck: !absent,
+                skips_failover_slot,
             })
         })
         .collect();
@@ -216,7 +247,9 @@ fn possible_failover_slots(
     cluster: &Cluster,
     existing: &[ReplicationSlot],
 ) -> Vec<String> {
-    if s.wal().is_none_or(|wal| wal.server_version < 170_000) {
+    if s.wal()
+        .is_none_or(|wal| wal.server_version < FAILOVER_SLOTS)
+    {
         return Vec::new();
     }
     let missing = cluster.status.slots.keys().filter(|name| {
@@ -232,8 +265,13 @@ fn possible_failover_slots(
     local.chain(missing).cloned().collect()
 }
 
-/// Returns whether a slot of this standby keeps PostgreSQL from synchronizing the primary's slot of that name. A cascading standby cannot
-/// synchronize slots, so it needs its copy.
+/// Returns whether PostgreSQL copies the primary's failover slots to this standby. It cannot do so in a cascade.
+fn synchronizes(s: &Situation<'_>, cluster: &Cluster) -> bool {
+    s.wal().is_some_and(|wal| wal.sync_replication_slots)
+        && path::slot_on_primary(cluster, s.me(), &s.local.tags) == Some(slot_name(s.me()))
+}
+
+/// Returns whether a slot of this standby keeps PostgreSQL from synchronizing the primary's slot of that name.
 pub(super) fn blocks_synchronization(
     s: &Situation<'_>,
     cluster: &Cluster,
@@ -248,7 +286,7 @@ pub(super) fn blocks_synchronization(
         && (slot.failover || !is_ignored(s, slot) && !foreign::is_foreign(s, &slot.name))
         && others_lead(cluster, s.me())
         && !s.global.pause
-        && path::slot_on_primary(cluster, s.me(), &s.local.tags) == Some(slot_name(s.me()))
+        && synchronizes(s, cluster)
 }
 
 /// Returns the logical slots, except those that PostgreSQL synchronizes itself.

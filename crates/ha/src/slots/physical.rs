@@ -51,8 +51,8 @@ fn should_drop(
     slot: &ReplicationSlot,
     wanted: Option<&DesiredSlot>,
 ) -> bool {
-    if slot.failover && !s.is_primary() {
-        // PostgreSQL 17 and later synchronize failover slots themselves. A slot created here before a demotion blocks that.
+    if slot.failover && !s.is_primary() && (slot.synced || wanted.is_none()) {
+        // Only PostgreSQL can keep this slot current. A slot created here before a demotion blocks that.
         return !slot.synced && others_lead(cluster, s.me()) && !s.global.pause;
     }
     if foreign::is_foreign(s, &slot.name) {
@@ -64,7 +64,7 @@ fn should_drop(
         Some(_) => slot.lost && !s.global.pause,
         // An external consumer relies on the slot, regardless of this member's tags.
         None if s.is_primary() && is_configured(s, slot) => false,
-        None => !s.global.pause && !slot.failover && !unknown::may_be_needed(s, cluster, slot),
+        None => !s.global.pause && !unknown::may_be_needed(s, cluster, slot),
     }
 }
 

@@ -62,7 +62,7 @@ pub struct SlotFindings {
     pub without_wal: BTreeSet<String>,
     /// Those of them for which a new copy would have to download too much WAL.
     pub far_behind: BTreeSet<String>,
-    /// The primary's failover slots, which the agent does not copy.
+    /// The primary's failover slots.
     pub failover: BTreeSet<String>,
     /// This standby has the settings with which PostgreSQL synchronizes failover slots.
     pub synchronizes: bool,
@@ -72,6 +72,8 @@ pub struct SlotFindings {
 pub enum SlotUse {
     /// A member or the configuration accounts for the slot, or did so earlier.
     Known,
+    /// The setting `slots` declares this failover slot, or did so earlier.
+    DeclaredFailover,
     Unknown {
         used_at: Moment,
         /// The position of the slot at that time.

@@ -34,6 +34,11 @@ pub fn is_unknown_slot(
 
 /// Returns whether an inactive slot that is not wanted may still have a consumer.
 pub(super) fn may_be_needed(s: &Situation<'_>, cluster: &Cluster, slot: &ReplicationSlot) -> bool {
+    if slot.failover {
+        // A declared slot has that option from the agent, and goes with its declaration, unless PostgreSQL keeps it on the standbys.
+        return s.memory.slots.uses.get(&slot.name) != Some(&SlotUse::DeclaredFailover)
+            || s.wal().is_none_or(|wal| wal.sync_replication_slots);
+    }
     if is_for_table_copy(slot) {
         // A standby can be a publisher too. The subscription's main slot is in use there.
         let mut slots = s
@@ -85,6 +90,10 @@ impl Machine {
                 position,
             };
             let current = match before.get(name) {
+                _ if slot.failover && global.permanent_slots.contains_key(name) => {
+                    SlotUse::DeclaredFailover
+                }
+                Some(SlotUse::DeclaredFailover) => SlotUse::DeclaredFailover,
                 _ if is_known => SlotUse::Known,
                 Some(SlotUse::Unknown { position: last, .. })
                     if slot.active || *last != position =>

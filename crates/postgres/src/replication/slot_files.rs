@@ -33,6 +33,8 @@ pub struct SlotFile {
     pub plugin: String,
     /// The oldest WAL that it needs.
     pub restart_lsn: Lsn,
+    /// PostgreSQL 17 and later can synchronize the slot.
+    pub failover: bool,
     state: Vec<u8>,
 }
 
@@ -48,7 +50,7 @@ pub struct SlotXmin {
 }
 
 impl Server {
-    /// Reads logical slots from a primary as the rewind user. Omits missing slots and failover slots, which PostgreSQL 17 synchronizes.
+    /// Reads logical slots from a primary as the rewind user. Omits missing slots.
     pub async fn read_slot_files(
         &self,
         primary: &Conninfo,
@@ -56,19 +58,11 @@ impl Server {
         deadline: Instant,
     ) -> Result<Vec<SlotFile>, Error> {
         let (_, connection) = self.find_primary(primary, deadline).await?;
-        let version = connection
-            .value("SHOW server_version_num", deadline)
-            .await?
-            .and_then(|text| text.parse::<u32>().ok());
-        let copied = match version {
-            Some(version) if version >= 170_000 => "NOT failover",
-            _ => "true",
-        };
         let sql = format!(
             "SELECT slot_name, database, plugin, restart_lsn, pg_catalog.encode(pg_catalog.pg_read_binary_file(\
-             'pg_replslot/' || slot_name || '/state', 0, {STATE_MAX}, true), 'hex') \
-             FROM pg_catalog.pg_replication_slots \
-             WHERE slot_type = 'logical' AND NOT temporary AND {copied} AND NOT pg_catalog.pg_is_in_recovery() \
+             'pg_replslot/' || slot_name || '/state', 0, {STATE_MAX}, true), 'hex'), \
+             pg_catalog.to_jsonb(s) ->> 'failover' FROM pg_catalog.pg_replication_slots s \
+             WHERE slot_type = 'logical' AND NOT temporary AND NOT pg_catalog.pg_is_in_recovery() \
              AND slot_name IN ({})",
             list(names)
         );
@@ -81,6 +75,7 @@ impl Server {
                     database: row.get(1)?.to_owned(),
                     plugin: row.get(2)?.to_owned(),
                     restart_lsn: row.get(3)?.parse().ok()?,
+                    failover: row.get(5) == Some("true"),
                     state: from_hex(row.get(4)?).filter(|state| !state.is_empty())?,
                 })
             })
@@ -268,6 +263,7 @@ mod tests {
             database: "postgres".into(),
             plugin: "pgoutput".into(),
             restart_lsn: Lsn(1),
+            failover: false,
             state: state.into(),
         };
         fs::create_dir(directory.path().join("logical.tmp")).unwrap();

@@ -1,11 +1,14 @@
-//! Creates, drops, and advances replication slots. The caller decides which slots should exist.
+//! Creates, drops, changes, and advances replication slots. The caller decides which slots should exist.
+
+use std::pin::pin;
+use std::time::Duration;
 
 use primacy_model::Lsn;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::SimpleQueryRow;
 
-use crate::sql::connection::{Connection, literal};
-use crate::{Error, Server};
+use crate::sql::connection::{Connection, identifier, literal};
+use crate::{Error, Server, WalsenderClient};
 
 /// SQLSTATEs for a slot that already exists, is missing, or is in use.
 const DUPLICATE: &str = "42710";
@@ -14,6 +17,9 @@ const IN_USE: &str = "55006";
 /// SQLSTATEs for a missing WAL file and for an invalidated slot.
 const NO_WAL: &str = "58P01";
 const NOT_USABLE: &str = "55000";
+
+/// Time for which a change waits for its slot before the slot's walsender is terminated. An unused slot needs a few milliseconds.
+const RELEASE_DELAY: Duration = Duration::from_millis(500);
 
 /// Why a slot was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -97,6 +103,43 @@ impl Server {
         }
     }
 
+    /// Changes the option `failover` of a logical slot on a primary. PostgreSQL changes only an unused slot, so this terminates the
+    /// walsender of a connected consumer. A consumer that reads with SQL releases the slot by itself.
+    pub async fn set_failover_option(
+        &self,
+        name: &str,
+        failover: bool,
+        deadline: Instant,
+    ) -> Result<(), SlotError> {
+        let settings = self.settings();
+        let role = &settings.replication;
+        let target = settings.own_server(&settings.local_replication, role, "");
+        let mut client = WalsenderClient::connect(&target, role, deadline).await?;
+        let slot = identifier(name);
+        let alter = format!("ALTER_REPLICATION_SLOT {slot} (failover {failover})");
+        // The walsender that runs the change stays in the state `startup`.
+        let terminate = format!(
+            "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_replication_slots \
+             JOIN pg_catalog.pg_stat_replication ON pid = active_pid WHERE slot_name = {} AND state <> 'startup'",
+            literal(name)
+        );
+        // The change waits for the slot in the server, so it gets the slot before the consumer has reconnected. It would go on waiting
+        // without its connection, and each further attempt would occupy another walsender, so no error below abandons it.
+        let mut changed = pin!(client.query(&alter, deadline));
+        loop {
+            if let Ok(result) = timeout(RELEASE_DELAY, &mut changed).await {
+                return Ok(result.map(drop)?);
+            }
+            let terminated = self.query(&terminate, deadline).await;
+            if terminated.is_ok_and(|rows| !rows.is_empty()) {
+                tracing::info!(
+                    "disconnected the consumer of logical replication slot {name}, because PostgreSQL changes the option failover \
+                     only for an unused slot"
+                );
+            }
+        }
+    }
+
     /// Opens a session for the logical slots of a database. It has no statement timeout, because an operation may wait for a transaction or
     /// read all WAL that a slot retains.
     pub async fn logical_slot_session(
@@ -119,17 +162,19 @@ pub struct LogicalSlotSession {
 }
 
 impl LogicalSlotSession {
-    /// Creates a slot on a primary. `Ok(false)` when one of the name exists.
+    /// Creates a slot on a primary. `Ok(false)` when one of the name exists. `failover` needs PostgreSQL 17 or later.
     pub async fn create(
         &self,
         name: &str,
         plugin: &str,
+        failover: bool,
         deadline: Instant,
     ) -> Result<bool, SlotError> {
         let sql = format!(
-            "SELECT pg_catalog.pg_create_logical_replication_slot({}, {})",
+            "SELECT pg_catalog.pg_create_logical_replication_slot({}, {}{})",
             literal(name),
-            literal(plugin)
+            literal(plugin),
+            if failover { ", failover => true" } else { "" }
         );
         match self.connection.query(&sql, deadline).await {
             Ok(_) => Ok(true),

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use primacy_config::{ClusterType, PermanentSlot, SlotMatcher, StandbyCluster};
+use primacy_config::{ClusterType, PermanentSlot, SlotMatcher, StandbyCluster, SynchronousMode};
 use primacy_model::{Lsn, ReplicationSlot, SlotKind, Tags, slot_name};
 use serde_json::json;
 
+use crate::slots::state::SlotUse;
 use crate::tests::world::{NOW, POSITION, World, member};
 use crate::{BackgroundStep, Job, LocalStep, LogicalSlotChange, Rule, SlotChange, Step, StoreStep};
 
@@ -68,6 +69,7 @@ fn permanent(world: &mut World, name: &str, kind: SlotKind) {
     let slot = PermanentSlot {
         kind,
         cluster_type: None,
+        allows_failover_option: true,
     };
     world.global.permanent_slots.insert(name.into(), slot);
 }
@@ -779,6 +781,7 @@ fn slots_change_creates_logical_slots_in_the_background() {
     let create = work(LogicalSlotChange::Create {
         name: "cdc".into(),
         plugin: "pgoutput".into(),
+        failover: false,
     });
     let missing = with_logical("pg1", &[]);
     assert_eq!(missing.because(Rule::SlotsChange), create);
@@ -792,6 +795,89 @@ fn slots_change_creates_logical_slots_in_the_background() {
     });
     assert_eq!(failed.step(), Step::Wait, "and not at once again");
     assert_eq!(with_logical("pg1", &[logical("cdc")]).step(), Step::Wait);
+}
+
+#[test]
+fn slots_change_makes_declared_slots_failover_slots() {
+    type Setup = fn(&mut World);
+    fn patroni(w: &mut World) {
+        w.cluster.members[1].data.release = None;
+    }
+    let rows: [(&str, Setup, Option<bool>); 6] = [
+        ("by default", |_| {}, Some(true)),
+        ("PostgreSQL 16", |w| w.wal().server_version = 160_000, None),
+        (
+            "asynchronous",
+            |w| w.global.synchronous_mode = SynchronousMode::Off,
+            None,
+        ),
+        (
+            "failover: false",
+            |w| w.global.permanent_slots["cdc"].allows_failover_option = false,
+            Some(false),
+        ),
+        ("a member with Patroni", patroni, Some(false)),
+        (
+            "which PostgreSQL supplies with the slot",
+            |w| {
+                patroni(w);
+                w.wal().sync_replication_slots = true;
+            },
+            Some(true),
+        ),
+    ];
+    for (what, setup, wanted) in rows {
+        let leader = |existing: &[ReplicationSlot]| {
+            with_logical("pg1", existing)
+                .sync("pg1", &[])
+                .names("", &[])
+                .with(|w| {
+                    w.wal().server_version = 170_000;
+                    for member in &mut w.cluster.members {
+                        member.data.release = Some("0.8.0".into());
+                    }
+                    setup(w);
+                })
+        };
+        let step = |world: &World| {
+            world.inspect(|s| crate::slots::decide(s, &world.cluster, &mut Default::default()))
+        };
+        let create = LogicalSlotChange::Create {
+            name: "cdc".into(),
+            plugin: "pgoutput".into(),
+            failover: wanted == Some(true),
+        };
+        assert_eq!(step(&leader(&[])), Some(work(create)), "{what}");
+        for present in [false, true] {
+            let world = leader(&[with(logical("cdc"), |slot| slot.failover = present)]);
+            let change = wanted.filter(|it| *it != present).map(|failover| {
+                let name = "cdc".into();
+                work(LogicalSlotChange::SetFailover { name, failover })
+            });
+            assert_eq!(step(&world), change, "{what}");
+            assert_eq!(step(&world.with(|w| w.global.pause = true)), None, "{what}");
+        }
+    }
+}
+
+#[test]
+fn slots_change_keeps_a_failover_slot_while_it_is_declared() {
+    let cdc = [with(logical("cdc"), |slot| slot.failover = true)];
+    let removed = |w: &mut World| drop(w.global.permanent_slots.shift_remove("cdc"));
+    let standby = || with_logical("pg2", &cdc);
+    assert_eq!(changes(&standby()), [""; 0]);
+    assert_eq!(changes(&standby().with(removed)), ["-cdc"]);
+    for (earlier, sync_replication_slots, is_dropped) in [
+        (SlotUse::DeclaredFailover, false, true),
+        (SlotUse::DeclaredFailover, true, false),
+        (SlotUse::Known, false, false),
+    ] {
+        let world = with_logical("pg1", &cdc).with(removed).with(|w| {
+            w.memory.slots.uses.insert("cdc".into(), earlier);
+            w.wal().sync_replication_slots = sync_replication_slots;
+        });
+        assert_eq!(changes(&world) == ["-cdc"], is_dropped, "{earlier:?}");
+    }
 }
 
 #[test]
@@ -826,12 +912,29 @@ fn slots_change_advances_logical_slots_of_replicas() {
 #[test]
 fn slots_copy_missing_logical_slots() {
     type Setup = fn(&mut World);
-    let rows: [(&str, Setup, bool); 12] = [
+    let rows: [(&str, Setup, bool); 14] = [
         ("missing", |_| {}, true),
         (
             "a failover slot",
             |w| w.memory.slots.findings.failover = ["cdc".into()].into(),
+            true,
+        ),
+        (
+            "a failover slot that PostgreSQL copies",
+            |w| {
+                w.memory.slots.findings.failover = ["cdc".into()].into();
+                w.wal().sync_replication_slots = true;
+            },
             false,
+        ),
+        (
+            "a failover slot in a cascade",
+            |w| {
+                w.memory.slots.findings.failover = ["cdc".into()].into();
+                w.wal().sync_replication_slots = true;
+                tag(w, "pg2", json!({"replicatefrom": "pg3"}));
+            },
+            true,
         ),
         (
             "a new copy would need too much WAL",
@@ -973,6 +1076,7 @@ fn slots_change_drops_a_copy_that_blocks_synchronization() {
     for (what, setup, is_dropped) in rows {
         let world = with_logical("pg2", &[logical("cdc")]).with(|w| {
             w.memory.slots.findings.synchronizes = true;
+            w.wal().sync_replication_slots = true;
             w.memory.slots.findings.failover.insert("cdc".into());
             setup(w);
         });
