@@ -334,16 +334,16 @@ kinds! {
         => "If the member returns and does not start streaming, run `primacy reinit MEMBER`. If you have removed the member permanently, you need not do anything.";
     SlotIncomplete "slot.incomplete" Warning:
         "A member is missing WAL that a logical replication slot needs, or a standby is missing one of the primary's failover slots. The slot's consumer could not continue on this member after a failover."
-        => "On a standby, let the consumer catch up before you switch over to that member. If a failover slot is missing, turn on `sync_replication_slots` and `hot_standby_feedback`. If the leader itself is missing the WAL, drop the slot, and copy the consumer's data again.";
+        => "On a standby, let the consumer catch up before you switch over to that member. If a failover slot that is not declared in `slots` is missing, turn on `sync_replication_slots` and `hot_standby_feedback`. If the leader itself is missing the WAL, drop the slot, and copy the consumer's data again.";
     SlotDiverged "slot.diverged" Warning:
         "The consumer of a logical replication slot may have received changes from the former primary that a failover has removed. It may also miss the first changes of the new primary. The problem is reported for one day, or until the agent restarts."
-        => "Compare the consumer's data with the data on the primary, or copy the data again. From PostgreSQL 17 on, you can prevent this problem by using synchronous mode and creating the slot with the option `failover`.";
+        => "Compare the consumer's data with the data on the primary, or copy the data again. From PostgreSQL 17 on, you can prevent this problem by using synchronous mode and declaring the slot in the setting `slots`.";
     SlotUnknown "slot.unknown" Warning:
         "A failover would lose a replication slot, because Primacy does not manage it. The slot belongs to no member, and is listed in neither `slots` nor `ignore_slots`. It is either on the leader, or it existed before its server joined the cluster."
         => "To keep the slot across failovers, add it to `slots` with the `primacy edit-config` command that `primacy check` prints. If you manage the slot yourself, add it to `ignore_slots`. Drop the slot only if its consumer is gone permanently.";
     SubscriptionAsynchronous "subscription.asynchronous" Warning:
-        "The cluster uses synchronous mode, but a logical replication subscription confirms rows to its publisher before a standby has them. A failover can lose those rows. It also takes longer, because it must wait until the leader lock expires."
-        => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in the subscription's database. For pglogical, set the parameter `pglogical.synchronous_commit` to `on`.";
+        "The cluster uses synchronous mode, but a logical replication subscription confirms rows to its publisher before a standby has them. A failover can lose those rows. It also takes longer, because it must wait until the leader lock expires. The leader changes a subscription's `synchronous_commit` from `off` to `on` automatically, except in maintenance mode. So the problem usually means that somebody has chosen `local`, or that the subscription belongs to pglogical."
+        => "Run `ALTER SUBSCRIPTION name SET (synchronous_commit = on)` in the subscription's database. If the value is still `off`, the leader's log says why the agent cannot change it. For pglogical, set the parameter `pglogical.synchronous_commit` to `on`.";
     SubscriptionCannotConnect "subscription.cannot-connect" Warning:
         "A standby that may be promoted cannot log in to the publisher of a subscription, although the leader can. The subscription would stop after a failover to that standby. The problem is also reported if the subscription has already stopped, and the leader cannot log in. This problem is found only when you run `primacy check`."
         => "Allow connections from all members in the publisher's `pg_hba.conf` and firewall. Give each member the password file or the certificate that the subscription's connection needs.";
