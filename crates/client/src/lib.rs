@@ -12,6 +12,7 @@ pub mod members;
 pub mod observe;
 pub mod operations;
 mod remote;
+pub mod secrets;
 pub mod status;
 
 pub use error::Error;

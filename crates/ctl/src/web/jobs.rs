@@ -7,13 +7,13 @@ use std::time::Instant;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use primacy_client::operations::Outcome;
+use primacy_client::secrets::scrub;
 use serde_json::Value;
 use tokio::sync::watch;
 
 use super::App;
 use super::access::Viewer;
 use super::address::ClusterId;
-use super::secrets::scrub;
 use super::watched::Watched;
 
 /// Number of results that are kept, of all clusters together.

@@ -13,7 +13,6 @@ mod live;
 mod pages;
 mod reload;
 mod routes;
-pub(crate) mod secrets;
 mod summary;
 mod watched;
 

@@ -14,6 +14,7 @@ use itertools::Itertools;
 use maud::Markup;
 use primacy_client::observe::facts::examine;
 use primacy_client::operations::{self, Action, Operation, Outcome, Status};
+use primacy_client::secrets;
 use primacy_config::{Map, yaml};
 use primacy_model::{Cluster, Version};
 use serde::Deserialize;
@@ -25,7 +26,7 @@ use super::address::{Address, target_of};
 
 use super::pages::{self, Page, confirm, settings};
 use super::watched::Watched;
-use super::{App, jobs, live, secrets};
+use super::{App, jobs, live};
 
 /// Maximum time for which a page waits for its first data. Later data arrives as events.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(1500);

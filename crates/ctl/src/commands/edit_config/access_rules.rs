@@ -6,10 +6,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use itertools::Itertools;
+use primacy_client::secrets::may_contain_secret;
 use primacy_config::Map;
 use primacy_postgres::{HbaToken, hba_fields};
-
-use crate::web::secrets::may_contain_secret;
 
 const HOST_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 const METHODS: &str =

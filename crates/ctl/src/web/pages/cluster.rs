@@ -3,6 +3,7 @@
 use itertools::Itertools;
 use maud::{Markup, html};
 use primacy_client::observe::overview::MemberOverview;
+use primacy_client::secrets::masked;
 use primacy_config::yaml;
 use primacy_model::readable_size;
 
@@ -11,7 +12,6 @@ use super::{diagram, progress};
 use crate::web::App;
 use crate::web::address::Address;
 use crate::web::lag::LagHistory;
-use crate::web::secrets::masked;
 use crate::web::summary::agent;
 use crate::web::watched::{Picture, postgresql};
 

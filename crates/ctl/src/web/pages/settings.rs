@@ -1,6 +1,7 @@
 //! The settings of a cluster, and their editor.
 
 use maud::{Markup, html};
+use primacy_client::secrets::{masked, masked_map};
 use primacy_config::Map;
 use primacy_config::settings::explain;
 use primacy_model::{Cluster, readable_size};
@@ -10,7 +11,6 @@ use super::frame;
 use super::parts::{banner, jobs, prose};
 use crate::web::App;
 use crate::web::address::{Address, ClusterId};
-use crate::web::secrets::{masked, masked_map};
 use crate::web::summary::Health;
 use crate::web::watched::Picture;
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_client::escape;
+use primacy_client::secrets::may_contain_secret;
 use primacy_config::Map;
 use primacy_postgres::{read_lossy, rewind_grants, router_grants};
 use serde_json::json;
@@ -26,7 +27,6 @@ use crate::procedures::setup::record::Record;
 use crate::procedures::setup::requirements::CLIENT_NAMES;
 use crate::procedures::setup::{files, first_member, init, requirements, sandbox};
 use crate::sql::connection::Connection;
-use crate::web::secrets::may_contain_secret;
 
 pub(super) struct Preparation {
     pub(super) record: Record,

@@ -14,7 +14,7 @@ const WORDS: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "credential"]
 const PUBLIC_ENDINGS: [&str; 5] = ["file", "encryption", "pgpass", "_dir", "_length"];
 
 /// Returns the value of the key `name` as the browser may see it.
-pub(super) fn masked(name: &str, value: &Value) -> Value {
+pub fn masked(name: &str, value: &Value) -> Value {
     match value {
         Value::Object(map) => Value::Object(masked_map(map)),
         Value::Array(items) => {
@@ -32,7 +32,7 @@ pub(super) fn masked(name: &str, value: &Value) -> Value {
     }
 }
 
-pub(super) fn masked_map(map: &Map) -> Map {
+pub fn masked_map(map: &Map) -> Map {
     let entries = map.iter();
     entries
         .map(|(name, value)| (name.clone(), masked(name, value)))
@@ -44,7 +44,7 @@ fn is_secret_name(name: &str) -> bool {
     WORDS.iter().any(|it| name.contains(it)) && !PUBLIC_ENDINGS.iter().any(|it| name.ends_with(it))
 }
 
-pub(crate) fn may_contain_secret(text: &str) -> bool {
+pub fn may_contain_secret(text: &str) -> bool {
     let text = text.to_lowercase().replace(" =", "=");
     let words: Vec<&str> = text.split_whitespace().collect();
     let has_login = |word: &str| {
@@ -68,7 +68,7 @@ pub(crate) fn may_contain_secret(text: &str) -> bool {
 }
 
 /// Returns the patch that makes the edit of the masked settings to the stored ones. Fails if a mask was moved or changed.
-pub(super) fn patch(stored: &Map, edited: &Map) -> Result<Map, String> {
+pub fn patch(stored: &Map, edited: &Map) -> Result<Map, String> {
     let removed = stored.keys().filter(|name| !edited.contains_key(*name));
     let mut changes: Map = removed.map(|name| (name.clone(), Value::Null)).collect();
     for (name, new) in edited {
@@ -101,7 +101,7 @@ pub(super) fn patch(stored: &Map, edited: &Map) -> Result<Map, String> {
 }
 
 /// Removes the hidden values of `stored` from the output of a command.
-pub(super) fn scrub(text: &mut String, name: &str, stored: &Value) {
+pub fn scrub(text: &mut String, name: &str, stored: &Value) {
     match stored {
         Value::Object(map) => map.iter().for_each(|(name, it)| scrub(text, name, it)),
         Value::Array(items) => items.iter().for_each(|it| scrub(text, name, it)),
