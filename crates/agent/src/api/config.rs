@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use primacy_client::long_operation::{RequiredLeader, review_edit};
+use primacy_client::secrets::unmasked_map;
 use primacy_config::problems::of_edit;
 use primacy_config::scalar::{patch, same};
 use primacy_config::{GlobalConfig, Warning};
@@ -29,6 +30,7 @@ impl Api {
             return Err(Answer::Page(ErrorPage::Unavailable));
         };
         self.refuse_unusable(&changes)?;
+        let changes = unmasked(&stored.value, &changes)?;
         let mut config = stored.value.clone();
         if patch(&mut config, &changes) {
             self.guard_pause(&cluster, &mut config).await?;
@@ -61,6 +63,8 @@ impl Api {
     ) -> Result<Answer, Answer> {
         self.refuse_unusable(&config)?;
         let cluster = self.read_cluster().await?;
+        let stored = cluster.config.as_ref().map(|it| &it.value);
+        config = unmasked(stored.unwrap_or(&Map::new()), &config)?;
         if let Some(stored) = &cluster.config {
             keep_records(&stored.value, &mut config);
         }
@@ -145,6 +149,15 @@ impl Api {
         });
         let _ = tokio::time::timeout(READ_BACK_TIMEOUT, seen).await;
     }
+}
+
+/// A client may have read the configuration without credentials, and so with masks.
+fn unmasked(
+    stored: &Map<String, Value>,
+    request: &Map<String, Value>,
+) -> Result<Map<String, Value>, Answer> {
+    unmasked_map(stored, request)
+        .map_err(|reason| Answer::text(400, format!("{reason} Nothing was changed")))
 }
 
 fn too_large(error: &StoreError) -> Answer {

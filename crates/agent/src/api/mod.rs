@@ -28,6 +28,7 @@ mod read;
 mod restart;
 mod route;
 mod routing;
+mod secrets;
 mod server;
 mod settings;
 mod sites;
@@ -224,7 +225,10 @@ impl Api {
             Ok(()) => self.handle(route, &head, &query, &peer, body).await,
             Err(refusal) => Err(refusal),
         };
-        let answer = answer.unwrap_or_else(|other| other);
+        let mut answer = answer.unwrap_or_else(|other| other);
+        if !route.is_protected() && !self.is_trusted(&head.headers, &peer) {
+            answer = self.without_secrets(route, answer);
+        }
         if route == Route::Routing && answer.code() == 200 {
             // Each router polls up to 20 times per second.
             return answer;
@@ -315,22 +319,15 @@ impl Api {
             return Ok(());
         }
         let (settings, published) = (self.settings(), self.published());
-        let (access, address) = (&settings.access, peer.address.ip());
-        let caller = Caller {
-            address,
-            certificate: peer.client_certificate,
-            is_routing: route == Route::Routing,
-            authorization: headers
-                .get(header::AUTHORIZATION)
-                .map(|value| value.as_bytes()),
-        };
-        let known = || self.known_addresses.get(&published);
         if let Some(sender) = sender {
-            if access.check(caller, &known()).is_ok() {
+            if self.is_trusted(headers, peer) {
                 self.standbys.record_pulse(sender, &published);
             }
             return Ok(());
         }
+        let (access, address) = (&settings.access, peer.address.ip());
+        let caller = caller(headers, peer, route == Route::Routing);
+        let known = || self.known_addresses.get(&published);
         if !access.needs_members(address) {
             return access.check(caller, &[]);
         }
@@ -341,6 +338,16 @@ impl Api {
             self.known_addresses.refresh(&published).await;
         }
         access.check(caller, &known())
+    }
+
+    /// Returns whether the caller may make changes. It uses the last known addresses of the members, so that no read waits for DNS.
+    fn is_trusted(&self, headers: &HeaderMap, peer: &Peer) -> bool {
+        let access = &self.settings().access;
+        let members = match access.needs_members(peer.address.ip()) {
+            true => self.known_addresses.get(&self.published()),
+            false => Vec::new(),
+        };
+        access.check(caller(headers, peer, false), &members).is_ok()
     }
 
     /// Resolves the API addresses of the members in the cluster view. A Citus coordinator includes all groups.
@@ -427,6 +434,17 @@ impl Api {
             Ok(Ok(answer)) => Ok(answer),
             _ => Err(Answer::Dropped("the agent's loop gave no answer".into())),
         }
+    }
+}
+
+fn caller<'a>(headers: &'a HeaderMap, peer: &Peer, is_routing: bool) -> Caller<'a> {
+    Caller {
+        address: peer.address.ip(),
+        certificate: peer.client_certificate,
+        is_routing,
+        authorization: headers
+            .get(header::AUTHORIZATION)
+            .map(|value| value.as_bytes()),
     }
 }
 

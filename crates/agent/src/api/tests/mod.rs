@@ -7,6 +7,7 @@ mod fuzz;
 mod gated;
 mod http;
 mod routing;
+mod secrets;
 mod situations;
 mod tls;
 mod wire;

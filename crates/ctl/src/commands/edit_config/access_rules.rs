@@ -74,7 +74,7 @@ fn review_list(key: &str, old: &[&str], new: &[&str]) -> Vec<Finding> {
             if may_contain_secret(line) {
                 note(
                     false,
-                    "seems to contain a password, which clients of the REST API can read",
+                    "seems to contain a password, which anyone can read if the REST API is unprotected",
                 );
             }
         }

@@ -6,6 +6,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use primacy_client::operations::{Outcome, Status, settings};
+use primacy_client::secrets::unmasked_map;
 use primacy_config::{Map, yaml};
 
 use serde_json::Value;
@@ -37,7 +38,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     };
     settings::refuse_during_upgrade(&cluster)?;
     let before = rendered(&stored.value);
-    let edited = if ["replace", "apply", "set", "pg", "append"]
+    let mut edited = if ["replace", "apply", "set", "pg", "append"]
         .iter()
         .any(|option| given(context, option))
         || context.options.is_set("restrict-roles")
@@ -46,6 +47,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     } else {
         from_editor(context, &target.scope, &before).await?
     };
+    // The input may come from a request to the REST API without credentials.
+    let unmasked = unmasked_map(&stored.value, &edited.config)
+        .map_err(|reason| Failure::refused(format!("{reason} Nothing was changed")))?;
+    if unmasked != edited.config {
+        (edited.text, edited.config) = (rendered(&unmasked), unmasked);
+    }
 
     let quiet = context.options.is_set("quiet");
     if edited.config == stored.value {

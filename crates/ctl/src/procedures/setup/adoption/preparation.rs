@@ -267,25 +267,6 @@ impl Preparation {
         if !survey.slots.is_empty() {
             lines.push(format!("These slots stay, and `primacy check` says how to keep them through a failover: {}.", survey.slots.join(", ")));
         }
-        let section = &self.settings["postgresql"];
-        for (name, value) in [
-            ("pg_hba.conf", &section["pg_hba"]),
-            ("archive_command", &section["parameters"]["archive_command"]),
-            (
-                "restore_command",
-                &section["recovery_conf"]["restore_command"],
-            ),
-        ] {
-            let mut texts = value
-                .as_array()
-                .into_iter()
-                .flatten()
-                .chain([value])
-                .filter_map(|it| it.as_str());
-            if texts.any(may_contain_secret) {
-                lines.push(format!("Warning: {name} seems to contain a password. Everybody who reaches port {} will be able to read it.", cluster.api_port));
-            }
-        }
         lines.iter().map(|it| escape::line(it)).join("\n")
     }
 
