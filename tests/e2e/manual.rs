@@ -174,6 +174,11 @@ async fn restore_tests_and_damage_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn secrets_and_side_effects_of_a_copy_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/copies.md"], false).await
+}
+
+#[tokio::test]
 async fn copies_and_two_histories_with_pgbackrest_as_root() -> Result<()> {
     follow(&["tests/manual/histories.md"], false).await
 }

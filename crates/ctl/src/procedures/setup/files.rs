@@ -5,13 +5,13 @@ use std::path::Path;
 use ipnet::IpNet;
 use itertools::Itertools;
 use primacy_config::{Map, own_roles};
-use primacy_model::{NO_ARCHIVE, link};
 use serde_json::{Value, json};
 
 use super::invitation::{Invitation, Role, endpoint};
 use super::layout::Layout;
 use super::record::Record;
 use super::requirements::CLIENT_NAMES;
+use super::side_effects;
 
 /// Returns the directory to which `pg_wal` links, if that is outside the data.
 pub(super) fn outside_wal(data: &Path) -> Option<String> {
@@ -223,28 +223,8 @@ pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], 
             ["local all all", "host all all 127.0.0.1/32"].map(|it| format!("{it} scram-sha-256")),
         );
     }
-    // The cluster of a backup may still run, so this one neither writes nor reads its archive.
-    let patch = json!({"pause": null, "backup": null, "standby_cluster": null, "postgresql": {
-        "recovery_conf": null,
-        "parameters": {"archive_mode": "on", "archive_command": NO_ARCHIVE},
-    }});
     let mut settings = with_access(settings, record, rules, user);
-    // The other sites of that cluster are not those of this one.
-    let sites = link::Links::of(&settings);
-    settings.retain(|key, _| ![link::OWN_KEY, link::OTHERS_KEY].contains(&key.as_str()));
-    // Their slots would retain WAL until the disk is full.
-    if let Some(slots) = settings.get_mut("slots").and_then(Value::as_object_mut) {
-        slots.retain(|name, _| {
-            !sites
-                .others
-                .values()
-                .any(|it| link::slot(&it.name) == *name)
-        });
-    }
-    primacy_config::scalar::patch(
-        &mut settings,
-        &patch.as_object().cloned().unwrap_or_default(),
-    );
+    side_effects::detach(&mut settings);
     settings
 }
 

@@ -28,6 +28,7 @@ mod requirements;
 mod restored;
 mod sandbox;
 mod second_site;
+mod side_effects;
 mod standby;
 mod trial;
 mod tuning;

@@ -6,7 +6,8 @@
 use std::fs;
 use std::path::Path;
 
-use primacy_config::Map;
+use primacy_client::escape;
+use primacy_config::{Map, yaml};
 use primacy_postgres::backup::{ReplayState, Repository, RestoredCopy};
 use primacy_postgres::{is_recovery_guc, replace_file};
 use serde_json::{Value, json};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 use super::layout::Layout;
 use super::record::Record;
 use super::requirements;
+use super::side_effects::{self, IsolatedServer};
 use crate::Failure;
 use crate::context::Context;
 use crate::host::cached_settings;
@@ -23,6 +25,9 @@ use crate::procedures::steps::{Probe, Progress};
 
 /// Shows that the copy is complete. It stays in the copy's directory when the agent takes the data.
 const READY: &str = "ready";
+
+/// The settings that the copy has not inherited, as input for `edit-config --apply`. The file is beside the data directory.
+const DROPPED: &str = "dropped-settings.yml";
 
 /// The custom bootstrap. Its arguments are the copy's directory and the data directory. A failed bootstrap also renames the tablespaces.
 const BOOTSTRAP: &str = r#"set -e; from=$1/data; [ -e "$from" ] || from=$2.failed
@@ -97,6 +102,11 @@ pub(super) async fn replay(context: &Context, preparation: &Preparation) -> Resu
                 fs::remove_file(&ready).map_err(Failure::file("delete", &ready))?;
             }
             let mut server = preparation.replay(&progress, "promote", None).await?;
+            let isolated = IsolatedServer {
+                socket_directory: server.socket_directory(),
+            };
+            let commands = isolated.disable_workers().await?;
+            let parameters = isolated.override_archive(&copy.data()).await?;
             server.stop();
             progress
                 .wait(None, async || {
@@ -112,9 +122,53 @@ pub(super) async fn replay(context: &Context, preparation: &Preparation) -> Resu
                 &[],
             )?;
             provide_settings(&copy.data(), &progress)?;
+            drop_hooks(copy, commands, &parameters, &progress)?;
             replace_file(&ready, b"", 0o600).map_err(Failure::file("write", &ready))
         })
         .await
+}
+
+/// Removes the side effects from the cluster's settings in the copy, which an agent also uses before it has read the store. Lists them with
+/// the overridden `parameters`, and with the `commands` that enable what was disabled in the databases.
+fn drop_hooks(
+    copy: &RestoredCopy,
+    mut commands: Vec<String>,
+    parameters: &[String],
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let write = |path: &Path, text: String| {
+        replace_file(path, text.as_bytes(), 0o600).map_err(Failure::file("write", path))
+    };
+    let mut settings = cached_settings(&copy.data());
+    if !settings.is_empty() {
+        side_effects::detach(&mut settings);
+        let (names, hooks) = side_effects::take_hooks(&mut settings);
+        if !names.is_empty() {
+            let path = copy.directory.with_file_name(DROPPED);
+            write(&path, yaml::to_block(&hooks, yaml::KeyOrder::Sorted))?;
+            let path = shell_words::quote(&path.to_string_lossy()).into_owned();
+            commands.push(format!(
+                "primacy edit-config --apply {path}    # {}",
+                names.join(", ")
+            ));
+        }
+        let cache = copy.data().join("patroni.dynamic.json");
+        write(&cache, Value::from(settings).to_string())?;
+    }
+    let resets = parameters.iter().map(|it| format!(", {it}"));
+    progress.step(format!(
+        "The new cluster inherits nothing that acts outside it, such as the backup's archive_command{}.",
+        String::from_iter(resets)
+    ));
+    if !commands.is_empty() {
+        progress.step(
+            "The following is turned off. If the new cluster replaces the original one, and that one has stopped, run on this host:",
+        );
+    }
+    for command in commands {
+        progress.step(format!("    {}", escape::line(&command)));
+    }
+    Ok(())
 }
 
 /// Creates the files that a backup lacks if the server kept them elsewhere, as Debian's do. Otherwise the agent would use Patroni's
