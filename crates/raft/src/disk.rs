@@ -542,8 +542,17 @@ impl Disk {
         self.get("snapshot")
     }
 
+    /// Saves the snapshot, unless the file has a newer one. The leader's snapshot may arrive while this member builds its own, and the
+    /// log is then purged up to the newer one.
     pub(crate) fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), DiskError> {
         self.write(|txn| {
+            let saved = txn
+                .open_table(META)?
+                .get("snapshot")?
+                .map(|bytes| decode::<SnapshotHead>(bytes.value()));
+            if saved.transpose()?.and_then(|it| it.meta.last_log_id) > snapshot.meta.last_log_id {
+                return Ok(());
+            }
             raise_format(txn, snapshot.state.level)?;
             put(txn, "snapshot", snapshot)
         })
@@ -667,6 +676,12 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Deserialize)]
 struct EntryHead {
     log_id: LogId,
+}
+
+/// A [`StoredSnapshot`], decoded without the state.
+#[derive(Deserialize)]
+struct SnapshotHead {
+    meta: SnapshotMeta,
 }
 
 /// Gives the file the format that contents of this level need.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use openraft::StorageError;
+use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
@@ -10,7 +11,7 @@ use crate::RaftError;
 use crate::disk::Disk;
 use crate::log::Log;
 use crate::replica::Replica;
-use crate::types::{Group, Vote};
+use crate::types::{Group, LeaderId, LogId, SnapshotMeta, Vote};
 
 struct Fresh;
 
@@ -26,6 +27,27 @@ impl StoreBuilder<Group, Log, Replica, TempDir> for Fresh {
 #[tokio::test]
 async fn the_librarys_suite() {
     Suite::test_all(Fresh).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_snapshot_that_was_being_built_does_not_replace_an_installed_one() {
+    let (_dir, _, mut replica) = Fresh.build().await.unwrap();
+    let mut builder = replica.get_snapshot_builder().await;
+    let leader = LeaderId {
+        term: 1,
+        node_id: 1,
+    };
+    let meta = SnapshotMeta {
+        last_log_id: Some(LogId::new(leader, 2000)),
+        last_membership: Default::default(),
+    };
+    replica
+        .install_snapshot(&meta, Default::default())
+        .await
+        .unwrap();
+    builder.build_snapshot().await.unwrap();
+    let kept = replica.get_current_snapshot().await.unwrap().unwrap();
+    assert_eq!(kept.meta.last_log_id, meta.last_log_id);
 }
 
 fn open(dir: &TempDir, member: &str, members: &[&str]) -> Result<Disk, RaftError> {
