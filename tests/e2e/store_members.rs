@@ -80,6 +80,42 @@ mod long {
         cluster.finish(ledger).await
     }
 
+    /// The files of the store are gone on all hosts, and PostgreSQL has kept its data. Only an operator creates another store.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn hosts_with_data_create_no_second_store() -> Result<()> {
+        let builder = TestCluster::builder(StoreKind::Embedded, crate::EXECUTABLE);
+        let mut cluster = builder.start().await?;
+        let leader = cluster.leader().await?;
+        for agent in &mut cluster.agents {
+            agent.kill_node().await?;
+            std::fs::remove_dir_all(agent.dir.join("raft"))?;
+        }
+        cluster.start_all()?;
+        for agent in &cluster.agents {
+            wait_until(
+                "the advice to recover",
+                cluster.timing.recovery(),
+                async || {
+                    let log = std::fs::read_to_string(agent.dir.join("agent.log"))?;
+                    ensure!(log.contains("reaches no host that has"));
+                    Ok(())
+                },
+            )
+            .await?;
+        }
+        cluster.control_ok(&["store", "recover", "--force"]).await?;
+        let name = cluster.agents[leader].name.clone();
+        wait_until("a leader", cluster.timing.recovery(), async || {
+            cluster
+                .control(&["failover", "--candidate", &name, "--force"])
+                .await?;
+            cluster.leader().await
+        })
+        .await?;
+        ensure!(cluster.wait_healthy().await? == leader);
+        Ok(())
+    }
+
     /// Two of three hosts are lost, and an operator recovers the store without them. They return with their old files and follow the primary.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_majority_is_given_up() -> Result<()> {

@@ -31,6 +31,7 @@ impl Records {
     pub(crate) fn of(cluster: &TestCluster) -> Result<Self> {
         let store: Arc<dyn Store> = match cluster.store.kind() {
             StoreKind::Embedded => RaftClient::new(&RaftConfig {
+                had_store: false,
                 create: true,
                 self_addr: None,
                 bind_addr: None,

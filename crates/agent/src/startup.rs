@@ -71,7 +71,7 @@ async fn start(path: Option<PathBuf>) -> anyhow::Result<u8> {
     let (server, version) = check_host(&mut configuration).await?;
 
     let (fencing, fence_supervisor) = Fencing::new(config.fencing, &config.postgresql.data_dir)?;
-    let opened = stores::open(&config).await?;
+    let opened = stores::open(&config, &server, within(CHECK_TIMEOUT)).await?;
     let mut signals = Signals {
         terminate: signal(SignalKind::terminate())?,
         interrupt: signal(SignalKind::interrupt())?,

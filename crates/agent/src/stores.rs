@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use primacy_config::{DcsSection, LocalConfig};
 use primacy_dcs::{Access, Consul, Etcd2, Etcd3, Kubernetes, Services, Store, ZooKeeper};
-use primacy_raft::RaftNode;
+use primacy_postgres::{Server, Starter};
+use primacy_raft::{RaftConfig, RaftNode};
+use tokio::time::Instant;
 
 pub(crate) struct OpenStore {
     pub(crate) store: Arc<dyn Store>,
@@ -25,7 +27,11 @@ impl OpenStore {
 }
 
 /// Opens the store. For the embedded store, this starts a Raft member.
-pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
+pub(crate) async fn open(
+    config: &LocalConfig,
+    server: &Server,
+    deadline: Instant,
+) -> anyhow::Result<OpenStore> {
     Ok(match &config.dcs {
         DcsSection::Consul(section) => {
             let store = Consul::new(section, format!("{}-{}", config.scope, config.name));
@@ -50,7 +56,11 @@ pub(crate) async fn open(config: &LocalConfig) -> anyhow::Result<OpenStore> {
             )?)
         }
         DcsSection::Raft(section) => {
-            let node = RaftNode::start(section.into()).await?;
+            let mut raft = RaftConfig::from(section);
+            // Data that comes from Patroni, from a backup, or from another cluster may begin a store.
+            raft.had_store = server.has_run_as_member(deadline).await
+                && matches!(server.last_starter(deadline).await, Starter::Agent(it) if it == config.scope);
+            let node = RaftNode::start(raft).await?;
             OpenStore {
                 store: node.store(),
                 node: Some(node),

@@ -19,6 +19,7 @@ use crate::contacts::Contacts;
 use crate::disk::PersistentState;
 use crate::faults::Faults;
 use crate::handshake::Identity;
+use crate::join::drop_other_stores;
 use crate::members::{MemberChange, Membership, everyone};
 use crate::message::{Body, Call, Reply, Request};
 use crate::overview::{Overview, Standing, of_newest_group};
@@ -52,6 +53,8 @@ struct Outside {
     saved: BTreeSet<String>,
     /// The host that `store recover` may give an empty store.
     heir: Option<String>,
+    /// `raft.create`, which is set in a hand-written section.
+    may_create: bool,
     #[cfg_attr(not(test), expect(dead_code, reason = "tests set them"))]
     faults: Arc<Faults>,
     _stop: DropGuard,
@@ -76,6 +79,7 @@ impl RaftClient {
         let faults = Arc::new(Faults::default());
         let tls = config.tls.as_ref().map(Tls::new).transpose()?.map(Arc::new);
         let identity = Arc::new(Identity::new(config, None).with_tls(tls));
+        identity.set_origin(contacts.group.as_deref());
         let peers = Peers::new(identity, stop.clone(), faults.clone());
         let _stop = stop.drop_guard();
         Ok(RaftClient {
@@ -83,7 +87,8 @@ impl RaftClient {
                 routes: Routes::new(Arc::new(peers)),
                 members,
                 saved: contacts.members,
-                heir: own.filter(|_| !config.create),
+                heir: own,
+                may_create: config.create,
                 faults,
                 _stop,
             }),
@@ -145,11 +150,13 @@ impl RaftClient {
     /// # Errors
     /// Why there is nothing to recover, or nothing to recover from.
     pub async fn remains(&self, deadline: Instant) -> Result<Remains, String> {
-        let answers = self.outside.probe(deadline).await;
+        let mut answers = self.outside.probe(deadline).await;
         // The recovery would give up hosts that may run the store with the wanted data.
         if let Some(reason) = self.outside.overview(&answers).second_store() {
             return Err(reason);
         }
+        let origin = self.outside.routes.peers.identity.origin();
+        drop_other_stores(origin.as_deref(), &mut answers);
         let mut remains = recovery::remains(self.outside.heir.as_deref(), &answers)?;
         let (store, limit) = (self.store(), Instant::now() + recovery::TRIAL_TIMEOUT);
         if remains.has_majority {
@@ -218,7 +225,7 @@ impl Outside {
 
     fn of_members(&self, answers: &[Standing]) -> (Vec<Standing>, Option<Membership>) {
         let (mut standings, membership) = of_newest_group(answers);
-        if membership.is_none() && self.heir.is_some() && !self.saved.is_empty() {
+        if membership.is_none() && !self.may_create && !self.saved.is_empty() {
             // Only hosts without a vote respond.
             standings.retain(|it| self.saved.contains(&it.0));
         }
@@ -250,7 +257,7 @@ impl Outside {
             };
             let missing = standings.iter().filter(|it| it.1.is_none()).collect_vec();
             // With hand-written sections, the other hosts may have replaced the store of a sole voter.
-            if missing.is_empty() && (standings.len() > 1 || self.heir.is_some()) {
+            if missing.is_empty() && (standings.len() > 1 || !self.may_create) {
                 break;
             }
             let misses_them =

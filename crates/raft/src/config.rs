@@ -18,6 +18,8 @@ pub struct RaftConfig {
     pub partner_addrs: Vec<String>,
     /// Whether members without files create a store.
     pub create: bool,
+    /// Whether the host's PostgreSQL data has already run under a store. That store may still exist, so only a recovery replaces it.
+    pub had_store: bool,
     /// The directory of the member's file.
     pub data_dir: PathBuf,
     /// The shared secret that authenticates members and clients.
@@ -37,6 +39,7 @@ impl From<&RaftSection> for RaftConfig {
             bind_addr: section.bind_addr.as_ref().map(ToString::to_string),
             partner_addrs: partners.map(ToString::to_string).collect(),
             create: section.create,
+            had_store: false,
             data_dir: section.data_dir.clone(),
             password: section.password.clone(),
             timings: section.timings,

@@ -25,6 +25,7 @@ use crate::elections::Elections;
 use crate::faults::Faults;
 use crate::handshake::Identity;
 use crate::level;
+use crate::lineage::{is_other_store, origin};
 use crate::members::{self, MemberChange, Membership, everyone};
 use crate::message::{AppendResponse, Body, Call, Reply, Request};
 use crate::peers::{AskError, Lane, Peers};
@@ -51,6 +52,8 @@ pub(crate) struct Core {
     pub(crate) learned: Mutex<Contacts>,
     /// `raft.create`.
     pub(crate) may_create: bool,
+    /// See [`crate::RaftConfig::had_store`].
+    pub(crate) had_store: bool,
     /// See [`crate::given_up`]. It is also in the file, unless the disk fails.
     pub(crate) given_up: Mutex<BTreeSet<String>>,
     pub(crate) probes: Arc<Probes>,
@@ -246,23 +249,48 @@ impl Core {
         Some(reason)
     }
 
+    /// Returns the group that this host belongs to, or has last used without a vote, unless an operator has given it up.
+    pub(crate) fn known_group(&self) -> Option<String> {
+        let own = self.incarnation().replica.group();
+        let group = own.or_else(|| self.learned.lock().group.clone());
+        group.filter(|it| !self.is_given_up(Some(it)))
+    }
+
+    /// Returns why this host refuses a request that is meant for the store of this origin, if so. See [`crate::lineage`].
+    pub(crate) fn wrong_store(&self, expected: Option<&str>) -> Option<String> {
+        let is_successor = || {
+            let replica = &self.incarnation().replica;
+            replica.read(|state| state.replaced.iter().any(|it| Some(origin(it)) == expected))
+        };
+        (is_other_store(expected, self.known_group().as_deref()) && !is_successor()).then(|| {
+            format!(
+                "{} belongs to a different store. If it serves another cluster now, remove it from raft.partner_addrs",
+                self.addr
+            )
+        })
+    }
+
     /// Returns this member's vote, log position, and membership.
     pub(crate) fn standing(&self) -> Result<PersistentState, DiskError> {
         let incarnation = self.incarnation();
-        let lost = self.learned.lock().lost.clone();
+        let saved = incarnation.disk.standing()?;
+        let Contacts { lost, group, .. } = self.learned.lock().clone();
+        let given_up = self.given_up.lock().clone();
+        let had_store = self.had_store || group.is_some() || !given_up.is_empty();
         Ok(PersistentState {
             lost,
+            had_store: had_store && saved.is_fresh(),
             membership: self.membership(),
             applied: incarnation.replica.applied(),
             replaced: incarnation.replica.read(|state| state.replaced.clone()),
             level: self.identity.level,
             group_level: incarnation.replica.read(|state| state.level),
-            given_up: self.given_up.lock().clone(),
+            given_up,
             disk_failure: (incarnation.disk.failure()).or_else(|| self.disk_failure.lock().clone()),
             silent: self.probes.silent_for(Duration::ZERO),
             site: self.site.lock().clone(),
             release: Some(env!("CARGO_PKG_VERSION").into()),
-            ..incarnation.disk.standing()?
+            ..saved
         })
     }
 
@@ -275,15 +303,19 @@ impl Core {
         all.into_iter().collect()
     }
 
-    /// Records the addresses in the newest of these memberships.
+    /// Records the addresses in the newest of these memberships, and the name of the group. Another store has no part in that.
     pub(crate) fn learn_contacts<'a>(&self, known: impl Iterator<Item = &'a PersistentState>) {
+        let group = self.known_group();
+        let known = known.filter(|it| !is_other_store(group.as_deref(), it.group.as_deref()));
         let known = known.filter_map(|it| Some((it, it.membership.as_ref()?)));
+        let own = (self.incarnation().replica.group()).filter(|_| group.is_some());
+        let mut learned = self.learned.lock();
         if let Some((state, newest)) = known.max_by_key(|(_, membership)| *membership.log_id()) {
-            let mut learned = self.learned.lock();
             learned.members = everyone(newest).into_iter().collect();
-            learned.group.clone_from(&state.group);
+            learned.group = state.group.clone().or(learned.group.take());
             learned.callers = &learned.callers - &self.probes.silent_for(CALLER_MAX_AGE);
         }
+        learned.group = own.or(learned.group.take());
     }
 
     pub(crate) fn note_caller(&self, caller: Option<&str>) {
@@ -295,8 +327,9 @@ impl Core {
         }
     }
 
-    /// Announces the group's actual members in future handshakes, once the group is established.
+    /// Announces the group's origin in future requests, and its actual members in future handshakes, once the group is established.
     pub(crate) fn announce_group(&self) {
+        self.identity.set_origin(self.known_group().as_deref());
         if let (Some(_), Some(membership)) = (self.incarnation().replica.group(), self.membership())
         {
             self.identity.set_group(everyone(&membership));

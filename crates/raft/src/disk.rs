@@ -127,6 +127,9 @@ pub(crate) struct PersistentState {
     /// The hosts that were given up with those groups.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) lost: BTreeSet<String>,
+    /// The file is fresh, but the host has had a store before. No host that knows this creates a store.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) had_store: bool,
     /// Why the member cannot store entries, although it responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) disk_failure: Option<String>,

@@ -50,10 +50,15 @@ pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
         );
         let groups = states().flat_map(|it| &it.group).chain(&own);
         let current = Vec::from_iter(groups.filter(|it| !known.contains(*it)));
+        // With a hand-written section, a contact may now serve another cluster. A recovery of this cluster has given up this host.
+        let has_given_up_this_host = |group: &String| {
+            states().any(|it| it.group.as_ref() == Some(group) && it.lost.contains(&core.addr))
+        };
         let is_superseded = |group: &&String| {
-            current
-                .iter()
-                .any(|it| supersedes(it, group, core.may_create))
+            current.iter().any(|it| {
+                let is_own = own.as_ref() == Some(*group) && has_given_up_this_host(it);
+                supersedes(it, group, !core.may_create || is_own)
+            })
         };
         known.extend(current.iter().copied().filter(is_superseded).cloned());
         known.clone()
@@ -78,12 +83,14 @@ pub(crate) async fn learn(core: &Core, answers: &mut [Standing]) {
 /// Learns the given-up hosts from these answers, and calls them without waiting. Such a host does not know the hosts that have joined later,
 /// but it probes each caller. Hosts with a hand-written section ignore their callers.
 pub(crate) fn call_lost_hosts(core: &Core, answers: &[Standing]) {
+    let own = core.incarnation().replica.group();
+    let mut learned = core.learned.lock();
+    let states = answers.iter().flat_map(|it| &it.1);
+    let states = states.filter(|it| !core.may_create || own.is_some() && it.group == own);
+    learned.lost.extend(states.flat_map(|it| &it.lost).cloned());
     if core.may_create {
         return;
     }
-    let mut learned = core.learned.lock();
-    let reported = answers.iter().flat_map(|it| &it.1).flat_map(|it| &it.lost);
-    learned.lost.extend(reported.cloned());
     let is_unasked =
         |host: &&String| **host != core.addr && answers.iter().all(|it| it.0 != **host);
     for host in learned.lost.iter().filter(is_unasked) {

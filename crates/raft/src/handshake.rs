@@ -41,6 +41,8 @@ pub(crate) struct Identity {
     configured: Vec<String>,
     /// The members of the group, once it is established.
     group: Mutex<Option<Vec<String>>>,
+    /// The origin of the store that this end's requests are meant for; see [`crate::lineage`].
+    origin: Mutex<Option<String>>,
     key: Key,
     has_password: bool,
     timeout: Duration,
@@ -112,6 +114,7 @@ impl Identity {
             configured: config.members(),
             // Hosts that never create a group need not have the same partners.
             group: Mutex::new((!config.create).then(|| config.members())),
+            origin: Mutex::default(),
             key: stretch(password),
             has_password: !password.is_empty(),
             timeout: config.timings.connection_timeout,
@@ -130,6 +133,14 @@ impl Identity {
     /// Records the members of the established group.
     pub(crate) fn set_group(&self, members: Vec<String>) {
         *self.group.lock() = Some(members);
+    }
+
+    pub(crate) fn set_origin(&self, group: Option<&str>) {
+        *self.origin.lock() = group.map(|it| crate::lineage::origin(it).to_owned());
+    }
+
+    pub(crate) fn origin(&self) -> Option<String> {
+        self.origin.lock().clone()
     }
 
     /// Returns the members, and whether they come from an established group.

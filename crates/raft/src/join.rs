@@ -13,12 +13,12 @@
 //! A member with a new file therefore requests the votes and log positions of all others ([`PersistentState`]):
 //!
 //! - If no member knows an established group and a majority is reachable, the members create the group. Each writes the same first entry.
-//!   With `raft.create: false`, they wait instead.
+//!   They wait instead with `raft.create: false`, or if one of them has had a store, which may still exist on an unreachable host.
 //! - If the group is established, the member waits until *every* other member has responded. It adopts the highest reported vote, because
 //!   it shared any forgotten vote with one of them. Until it has applied the highest reported entry, it does not stand for election, and
 //!   votes only for candidates that have this entry. That covers all entries it acknowledged, because another member acknowledged them too.
 //! - If a majority has lost its files, the committed entries cannot be determined. The members wait and log the reason. An operator must
-//!   decide to start with an empty store, by moving away the remaining files.
+//!   recover the store ([`crate::recovery`]).
 //!
 //! As a result, a new or wiped member can join only while all others are up. The group keeps working meanwhile.
 //!
@@ -66,8 +66,10 @@ use crate::core::Core;
 use crate::disk::{Disk, PersistentState};
 use crate::given_up;
 use crate::level;
+use crate::lineage::is_other_store;
 use crate::log::blocking;
 use crate::members;
+use crate::overview::Standing;
 use crate::sole_voter;
 use crate::types::{LogId, Raft, Vote};
 
@@ -76,9 +78,6 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time between exchanges of change counts. It bounds the lost writes that can go undetected.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
-
-const NO_SUCCESSOR: &str = "the former store was given up, and this host reaches no member of the new one. Start one. If all are \
-    lost permanently, stop all hosts and move away the files in raft.data_dir, to start with an empty store";
 
 const GIVEN_UP: &str = "its store was given up by an operator, and replaced by a new one";
 
@@ -236,7 +235,7 @@ fn decide_in_group(
         .count();
     if lost >= majority {
         return JoinDecision::Wait(format!(
-            "{lost} of {total} members have lost their files, so committed changes may be lost; to start again with an empty store, stop all members and move away their files"
+            "{lost} of {total} members have lost their files, so committed changes may be lost; to continue with the remaining data, run `primacy store recover`"
         ));
     }
     JoinDecision::Recover {
@@ -261,12 +260,13 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
         path: disk.path().into(),
         reason: error.to_string(),
     };
-    let (mut may_create, mut has_yielded) = (true, false);
+    let mut may_create = true;
     loop {
         let mut others = ask_all(core).await;
         if core.has_given_up_data() {
             return Err(RaftError::Obsolete { reason: GIVEN_UP });
         }
+        let strangers = drop_other_stores(core.known_group().as_deref(), &mut others);
         let own = core.standing().map_err(disk_error)?;
         if sole_voter::is_outdated(&core.addr, &own, &others) {
             return Err(RaftError::Obsolete {
@@ -294,15 +294,12 @@ pub(crate) async fn consult(core: &Core) -> Result<bool, RaftError> {
             changes.max().copied().unwrap_or_default()
         };
         let hosts = core.learned.lock().hosts();
-        let decision = match finds_store || core.may_create && own.given_up.is_empty() {
-            true => sole_voter::reason_to_yield(&core.addr, &own, &others, has_yielded)
-                .inspect(|_| has_yielded = true)
-                .or_else(|| {
-                    sole_voter::reason_to_wait(&core.addr, &own, &others, &hosts, boottime())
-                })
+        let mut states = others.iter().flat_map(|it| &it.1).chain([&own]);
+        let is_first_store = core.may_create && !states.any(|it| it.had_store);
+        let decision = match finds_store || is_first_store {
+            true => sole_voter::reason_to_wait(&core.addr, &own, &others, &hosts, boottime())
                 .map_or_else(|| decide(&core.addr, &own, &others), JoinDecision::Wait),
-            false if core.may_create => JoinDecision::Wait(NO_SUCCESSOR.into()),
-            false => JoinDecision::Wait(no_store_reason(core)),
+            false => JoinDecision::Wait(no_store_reason(core, &strangers)),
         };
         match decision {
             JoinDecision::TakePart => {
@@ -374,14 +371,31 @@ async fn stay_outside(core: &Core, reason: String, group: Vec<String>) {
     core.incarnation().replica.announce_replacement();
 }
 
-fn no_store_reason(core: &Core) -> String {
+/// Drops the answers of the hosts that belong to another store than `group`, and returns their addresses.
+pub(crate) fn drop_other_stores(group: Option<&str>, answers: &mut [Standing]) -> Vec<String> {
+    let dropped = answers.iter_mut().filter_map(|(address, answer)| {
+        answer.take_if(|it| is_other_store(group, it.group.as_deref()))?;
+        Some(address.clone())
+    });
+    dropped.collect()
+}
+
+fn no_store_reason(core: &Core, strangers: &[String]) -> String {
     let known = core.learned.lock().members.clone();
     let voters = known.iter().filter(|it| **it != core.addr).join(", ");
     let voters = if voters.is_empty() { "one" } else { &voters };
-    format!(
+    let mut reason = format!(
         "this host has no data of the store, and reaches no host that has. Start {voters}. If all voters are lost permanently, \
          run `primacy store recover`"
-    )
+    );
+    if !strangers.is_empty() {
+        reason += &format!(
+            ". A different store runs on {}. To join that store instead, stop this agent, and move the file that ends in .contacts \
+             out of raft.data_dir",
+            strangers.join(", ")
+        );
+    }
+    reason
 }
 
 fn outside_reason(core: &Core, own: &PersistentState, group: &[String]) -> String {
@@ -421,6 +435,7 @@ async fn ask_all(core: &Core) -> Vec<(String, Option<PersistentState>)> {
     given_up::call_lost_hosts(core, &answers);
     let standings = answers.iter().filter_map(|(_, answer)| answer.as_ref());
     core.learn_contacts(standings);
+    core.announce_group();
     answers
 }
 

@@ -16,6 +16,10 @@ pub(crate) struct Question<R> {
     pub(crate) id: u64,
     /// How long the sender waits for the response.
     pub(crate) budget_ms: u64,
+    /// The origin of the store that the request is meant for, if the sender knows it. A connection can outlast a host's time in a store,
+    /// so the handshake cannot state it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) origin: Option<String>,
     pub(crate) request: R,
 }
 

@@ -118,6 +118,7 @@ impl RaftNode {
             configured: members,
             learned: Mutex::new(contacts.clone()),
             may_create: config.create,
+            had_store: config.had_store,
             given_up: Mutex::new(disk.given_up().map_err(|error| unreadable(&disk, &error))?),
             probes: Arc::default(),
             outside: Mutex::default(),

@@ -235,7 +235,7 @@ impl Overview {
             format!(
                 "the hosts belong to different embedded stores, which can run two primaries (split brain). The status describes the \
                  store on {}, and not the store on {}. Find out which hosts have the data that you want to keep. On the other hosts, \
-                 stop the agent, move the file that ends in .raft out of raft.data_dir, and start the agent again",
+                 stop the agent, move the files that end in .raft and .contacts out of raft.data_dir, and start the agent again",
                 self.releases.keys().join(", "),
                 self.unrelated.join(", ")
             )

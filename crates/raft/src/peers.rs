@@ -59,7 +59,7 @@ pub(crate) enum AskError {
 
 /// The connections to the other members.
 pub(crate) struct Peers {
-    identity: Arc<Identity>,
+    pub(crate) identity: Arc<Identity>,
     slots: Mutex<HashMap<(String, Lane), Slot>>,
     problems: Arc<ProblemLog>,
     stop: CancellationToken,
@@ -100,7 +100,8 @@ impl Peers {
                 "{addr} runs an older release, which does not support this request: upgrade Primacy there"
             )));
         }
-        connection.ask(addr, request, deadline).await
+        let origin = (self.identity.origin()).filter(|_| !matches!(request, Request::Probe));
+        connection.ask(addr, origin, request, deadline).await
     }
 
     /// Opens a dedicated connection for a watch.
@@ -238,6 +239,7 @@ impl Connection {
     async fn ask(
         &self,
         addr: &str,
+        origin: Option<String>,
         request: &Request,
         deadline: Instant,
     ) -> Result<Reply, AskError> {
@@ -248,6 +250,7 @@ impl Connection {
         let question = serde_json::to_vec(&Question {
             id,
             budget_ms,
+            origin,
             request,
         })
         .map_err(|error| AskError::NotSent(error.to_string()))?;

@@ -18,7 +18,7 @@ use crate::command::Answer;
 use crate::config::node_id;
 use crate::core::{Core, refused, unavailable};
 use crate::disk::PersistentState;
-use crate::join::ask;
+use crate::join::{ask, drop_other_stores};
 use crate::lineage;
 use crate::members::{Membership, voters};
 use crate::message::{Body, Call, Reply};
@@ -191,6 +191,7 @@ pub(crate) async fn recover(core: &Core, group: &str, lost: &[String]) -> Reply 
         return unavailable("the new group does not work yet");
     }
     let mut answers = ask(core, core.contacts()).await;
+    drop_other_stores(core.known_group().as_deref(), &mut answers);
     answers.push((core.addr.clone(), Some(own)));
     match remains(Some(&core.addr), &answers) {
         Err(reason) => return refused(reason),

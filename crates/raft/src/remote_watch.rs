@@ -99,6 +99,7 @@ async fn open(peers: &Peers, host: &str, prefix: &str) -> Result<Link, AskError>
     let question = Question {
         id: 0,
         budget_ms: 0,
+        origin: peers.identity.origin(),
         request: Request::Watch {
             prefix: prefix.to_owned(),
         },

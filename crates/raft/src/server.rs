@@ -117,9 +117,13 @@ async fn serve_connection(core: Arc<Core>, link: Link) {
         let Question {
             id,
             budget_ms,
+            origin,
             request,
         } = question;
-        if let Request::Watch { prefix } = request {
+        let refusal = core.wrong_store(origin.as_deref());
+        if refusal.is_none()
+            && let Request::Watch { prefix } = request
+        {
             // A connection is for one watch, or for everything else.
             if let Some(sender) = sender.take() {
                 serve_watch(core, id, prefix, receiver, sender).await;
@@ -144,7 +148,13 @@ async fn serve_connection(core: Arc<Core>, link: Link) {
         );
         core.tasks.clone().spawn(async move {
             let budget = Duration::from_millis(budget_ms).min(MAX_BUDGET);
-            let answering = core.answer(member.as_deref(), request, Instant::now() + budget);
+            let deadline = Instant::now() + budget;
+            let answering = async {
+                match refusal {
+                    Some(reason) => unavailable(reason),
+                    None => core.answer(member.as_deref(), request, deadline).await,
+                }
+            };
             // After this time the sender has stopped waiting.
             let answered = core
                 .stop

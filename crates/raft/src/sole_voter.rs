@@ -7,10 +7,6 @@
 //! - After a boot, a sole voter waits a limited time for the other hosts. It must start without them, because they may be lost.
 //! - It refuses the messages of later leaders, which would mix the two histories.
 //! - When a host reports later voters, it sets its whole file aside, and joins like a host that has lost its file.
-//!
-//! Hosts with a hand-written section can also create an empty store while the sole voter is away. Nothing shows which of two unrelated
-//! groups is the later one, so a sole voter that starts keeps its file, and waits. Any other member of a former group waits too.
-//! A sole voter that already serves continues, because the other group may have come from reinstalled hosts that could not reach it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,38 +46,6 @@ pub(crate) fn is_other_history(member: &str, membership: &Membership, vote: &Vot
         && membership
             .log_id()
             .is_some_and(|it| vote.leader_id > it.leader_id)
-}
-
-/// Returns why a sole voter must not begin to serve beside another group that lists it as a voter, if so.
-///
-/// That takes a majority of the other group, because a single host may only have an old file. Once the sole voter `has_yielded`, one
-/// host is enough, so that the restart of another one does not bring a second store back.
-pub(crate) fn reason_to_yield(
-    member: &str,
-    own: &PersistentState,
-    others: &[Standing],
-    has_yielded: bool,
-) -> Option<String> {
-    sole_membership(member, own).and(own.group.as_ref())?;
-    let (rivals, sizes): (Vec<&str>, Vec<usize>) = others
-        .iter()
-        .filter_map(|(address, state)| {
-            let state = state.as_ref()?;
-            let voters = voters(state.membership.as_ref()?);
-            let is_rival = state.group.is_some() && state.group != own.group;
-            (is_rival && voters.iter().any(|it| it == member))
-                .then_some((address.as_str(), voters.len()))
-        })
-        .unzip();
-    (has_yielded && !rivals.is_empty() || sizes.iter().any(|it| rivals.len() > it / 2)).then(|| {
-        format!(
-            "this host is the only voting member of its store, but a different store runs on {}. This host waits, because two stores \
-             could run two primaries. Find out which hosts have the data that you want to keep. \
-             To keep this host's data, stop the agents on those hosts, and move the file that ends in .raft out of raft.data_dir there. \
-             To keep their data, do that on this host instead. This member then loses any commits that their leader is missing",
-            rivals.join(", ")
-        )
-    })
 }
 
 /// Returns why a sole voter does not serve yet, if so. `uptime` is the time since the boot.

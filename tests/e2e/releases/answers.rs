@@ -310,6 +310,7 @@ fn open_store(cluster: &TestCluster) -> Result<Arc<dyn Store>> {
         })?));
     }
     let client = RaftClient::new(&RaftConfig {
+        had_store: false,
         create: true,
         self_addr: None,
         bind_addr: None,

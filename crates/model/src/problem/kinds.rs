@@ -163,8 +163,8 @@ kinds! {
         "A member of the DCS is unresponsive, is still catching up, or cannot reach another member of the DCS. The DCS therefore tolerates fewer additional failures. The agents monitor only the embedded store for this problem; for an external DCS, `primacy check` finds it."
         => "Run `primacy store status` to see which member is affected, and start that member. If it already runs, check its disk space, its certificates, and the firewall. Replace the member only if it has failed permanently.";
     StoreSplit "store.split" Warning:
-        "The hosts of a cluster belong to different embedded stores, each of which can run its own primary (split brain). This happens in a manually configured cluster if hosts without a copy of the store create an empty one while they cannot reach the other hosts."
-        => "Find out which hosts have the data that you want to keep, and do not replace those hosts. On the other hosts, stop the agent, move the file that ends in `.raft` out of `raft.data_dir`, and start the agent again. Then run `primacy check`, which reports whether the remaining store has a quorum.";
+        "The hosts of a cluster belong to different embedded stores, each of which can run its own primary (split brain). This happens in a manually configured cluster if reinstalled hosts create an empty store while they cannot reach the other hosts."
+        => "Find out which hosts have the data that you want to keep, and do not replace those hosts. On the other hosts, stop the agent, move the files that end in `.raft` and `.contacts` out of `raft.data_dir`, and start the agent again. Then run `primacy check`, which reports whether the remaining store has a quorum.";
     StoreSize "store.size" Warning:
         "The DCS has an even number of members, which adds no fault tolerance. For example, four members survive one failure, and so do three."
         => "Add a member to the DCS. For the embedded store, it is enough to add a witness, which is a voting member without PostgreSQL.";

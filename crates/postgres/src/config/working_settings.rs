@@ -107,6 +107,11 @@ impl Server {
         self.keep_file(FILE, text, deadline).await
     }
 
+    /// Returns whether Primacy has run a server on this data, under this member's name.
+    pub async fn has_run_as_member(&self, deadline: Instant) -> bool {
+        self.load_working_settings(deadline).await.is_some()
+    }
+
     /// Returns this member's settings of the last start, and keeps them in memory. Call it before pg_rewind or a new copy replaces the file
     /// with that of another member.
     pub(crate) async fn load_working_settings(&self, deadline: Instant) -> Option<WorkingSettings> {

@@ -8,6 +8,7 @@ mod fuzz;
 mod group;
 mod machine;
 mod members;
+mod origin;
 mod recovery;
 mod security;
 mod silence;
@@ -71,6 +72,7 @@ impl TestGroup {
             .filter(|(other, _)| *other != number);
         RaftConfig {
             create: true,
+            had_store: false,
             self_addr: Some(self.addrs[number].clone()),
             bind_addr: None,
             partner_addrs: others.map(|(_, addr)| addr.clone()).collect(),

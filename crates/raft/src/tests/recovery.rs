@@ -9,7 +9,7 @@ use crate::join::ask;
 use crate::members::MemberChange;
 use crate::{Backup, RaftClient};
 
-async fn wait_until_set_aside(group: &TestGroup, number: usize) {
+pub(super) async fn wait_until_set_aside(group: &TestGroup, number: usize) {
     let copy = group
         .node(number)
         .core()
@@ -61,7 +61,7 @@ async fn one_of_three_founds_a_new_group() {
     let core = group.node(first).core();
     eventually("the reason", || {
         core.obstacle()
-            .filter(|it| it.contains("reaches no member of the new one"))
+            .filter(|it| it.contains("reaches no host that has"))
     })
     .await;
     assert!(is_unavailable(
@@ -210,6 +210,9 @@ async fn a_new_group_gets_a_backup() {
     wipe(&group, 1);
     group.start(0).await;
     group.start(1).await;
+    // The first client may expect the former store.
+    let client = group.client();
+    let store = client.store();
     set(&*store, "/service/a/config", "newer").await;
     group.wait_until_behind(&group.addrs[2]).await;
     let restored = client.restore(&backup, soon()).await.unwrap();
@@ -307,8 +310,8 @@ async fn a_host_that_has_lost_its_vote_begins_an_empty_store() {
 }
 
 /// Recovers the store on a host that has just started. A probe may still fail because of the earlier connection.
-async fn recover_empty(group: &TestGroup, heir: usize) {
-    let (client, deadline) = (RaftClient::new(&group.joined_config(heir)).unwrap(), soon());
+pub(super) async fn recover_empty(group: &TestGroup, heir: usize) {
+    let (client, deadline) = (RaftClient::new(&group.config(heir)).unwrap(), soon());
     loop {
         let remains = client.remains(short()).await.unwrap();
         assert!(!remains.has_data());

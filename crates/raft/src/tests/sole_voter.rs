@@ -1,9 +1,9 @@
-//! A sole voter returns to a snapshot, or after the other hosts have created an empty store.
+//! A sole voter returns to a snapshot.
 
 use std::time::Duration;
 
-use super::group::{restore, save, wipe};
-use super::{TestGroup, eventually, get, is_unavailable, set, short, soon};
+use super::group::{restore, save};
+use super::{TestGroup, eventually, get, set};
 use crate::disk::PersistentState;
 use crate::sole_voter::reason_to_wait;
 
@@ -53,59 +53,6 @@ async fn a_longer_history_from_an_old_file_never_replaces_the_store() {
             assert_eq!(kept.as_deref(), Some("acknowledged"), "{host} of {hosts}");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_sole_voter_does_not_start_beside_an_empty_store_of_the_other_hosts() {
-    let mut group = TestGroup::started(3).await;
-    group.wait_for_level().await;
-    group.remove(2).await;
-    group.remove(1).await;
-    set(&*group.store(0), "/k", "former").await;
-    for host in 0..3 {
-        group.stop(host).await;
-    }
-    for host in 1..3 {
-        wipe(&group, host);
-        group.start(host).await;
-    }
-    set(&*group.store(1), "/k", "new").await;
-    let yields = async |group: &TestGroup| {
-        let core = group.node(0).core();
-        let is_yielding = || core.obstacle().filter(|it| it.contains("different store"));
-        eventually("the end of the former store", is_yielding).await;
-        let read = group.store(0).read("/k", short()).await;
-        assert!(is_unavailable(&read), "{read:?}");
-    };
-
-    group.start(0).await;
-    yields(&group).await;
-    let overview = group.client().overview(soon()).await;
-    let majority = &overview.majority;
-    assert_eq!((majority.responding(), majority.members.len()), (2, 3));
-    let other = format!("not the store on {}.", group.node(0).core().addr);
-    let problems = overview.problems();
-    assert!(problems[0].text.contains(&other), "{problems:?}");
-    group.stop(1).await;
-    yields(&group).await;
-    let refusal = group.client().remains(soon()).await.unwrap_err();
-    assert!(refusal.contains("different embedded stores"), "{refusal}");
-
-    // One host of another store does not stop it, and it has kept its data.
-    group.stop(0).await;
-    group.start(0).await;
-    assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("former"));
-
-    // Once it serves, the other store does not stop it.
-    group.start(1).await;
-    set(&*group.store(1), "/k", "new").await;
-    set(&*group.store(0), "/k", "kept").await;
-
-    group.stop(0).await;
-    wipe(&group, 0);
-    group.start(0).await;
-    assert_eq!(get(&*group.store(0), "/k").await.as_deref(), Some("new"));
-    assert_eq!(group.client().overview(soon()).await.second_store(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
