@@ -407,8 +407,13 @@ impl Disk {
             level: LEVEL,
         };
         let names = former.filter(|_| last.is_none()).into_iter().chain([group]);
-        let payloads = names
-            .map(replace)
+        let mut commands: Vec<Command> = names.map(replace).collect();
+        commands.extend(crate::invalidation::commands(
+            self,
+            group,
+            next + commands.len() as u64,
+        )?);
+        let payloads = (commands.into_iter())
             .map(EntryPayload::Normal)
             .chain([first_membership(std::slice::from_ref(&self.member))]);
         self.write(|txn| {

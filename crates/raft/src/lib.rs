@@ -50,6 +50,7 @@ mod frame;
 mod given_up;
 mod handshake;
 mod integrity;
+mod invalidation;
 mod join;
 mod level;
 mod lineage;

@@ -3,8 +3,8 @@
 //! Without a majority, the group cannot determine which recent changes were committed, and makes no progress. An operator can give up the
 //! missing members. One survivor then creates a new group, alone, with all data in its file.
 //!
-//! 1. It appends two entries in a new term: the new group name ([`Action::Replace`]), and itself as the only member. It keeps all earlier
-//!    entries, even those not known to be committed, because they may have been acknowledged.
+//! 1. It appends entries in a new term: the new group name ([`Action::Replace`]), the marks of [`crate::invalidation`], and itself as the
+//!    only member. It keeps all earlier entries, even those not known to be committed, because they may have been acknowledged.
 //! 2. Members of the former group may return, even as a majority. The new group's state lists the groups that it has replaced. A member
 //!    that finds its own group there leaves it for good ([`crate::given_up`]). It checks at startup and once a second, but must reach a
 //!    host that knows of the recovery.

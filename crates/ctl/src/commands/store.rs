@@ -151,9 +151,12 @@ async fn recover(context: &mut Context) -> Result<(), Failure> {
         .recover(&remains, Instant::now() + CHANGE_TIMEOUT)
         .await
         .map_err(Failure::refused)?;
-    if let Err(error) = invalidate_records(context).await {
+    // The recovery itself marks the clusters that the copy knows. An empty store knows none, and its members wait before they race.
+    if !remains.has_data()
+        && let Err(error) = invalidate_records(context).await
+    {
         context.warn(format!(
-            "a member that is missing commits may now be promoted automatically, because the store has not recorded its recovery: {error}"
+            "a former primary that is missing commits may now be promoted automatically, because the store has not recorded its recovery: {error}"
         ));
     }
     status(context).await?;

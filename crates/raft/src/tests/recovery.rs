@@ -26,6 +26,10 @@ async fn one_of_three_founds_a_new_group() {
     group.wait_for_level().await;
     let client = group.client();
     set(&*client.store(), "/k", "kept").await;
+    for key in ["/a/initialize", "/b/initialize"] {
+        set(&*client.store(), key, "1").await;
+    }
+    set(&*client.store(), "/a/sync", r#"{"leader":"pg1"}"#).await;
     let refused = client.remains(soon()).await.unwrap_err();
     assert!(refused.contains("nothing to recover"), "{refused}");
 
@@ -40,6 +44,14 @@ async fn one_of_three_founds_a_new_group() {
     assert_eq!((&remains.lost, remains.others.len()), (&lost, 0));
     client.recover(&remains, soon()).await.unwrap();
     assert_eq!(get(&*client.store(), "/k").await.as_deref(), Some("kept"));
+    for (key, leader) in [("/a/sync", Some("pg1")), ("/b/sync", None)] {
+        let text = get(&*client.store(), key).await.unwrap();
+        let sync = primacy_model::SyncState::from_json(&text, primacy_model::Version(0));
+        assert!(
+            sync.is_recovered && sync.leader == leader.map(Into::into),
+            "{text}"
+        );
+    }
     set(&*client.store(), "/k", "new").await;
 
     // The lost members come back. They were a majority of the former group, and must not go on with it.
