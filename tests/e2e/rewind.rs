@@ -176,6 +176,44 @@ async fn a_primary_that_is_cut_off_keeps_its_wal_when_it_stops_as_root() -> Resu
     Ok(())
 }
 
+/// The comparison needs the file before the fork, which the slot of the former primary must keep on its successor.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_primary_whose_wal_ends_with_a_file_rejoins_without_an_archive() -> Result<()> {
+    let dynamic = json!({"parameters": {"wal_keep_size": "16MB", "autovacuum": "off"}});
+    let builder = crate::cluster(StoreKind::Etcd3)
+        .members(2)
+        .failover(Failover::Lease);
+    let mut cluster = builder
+        .merge_dynamic("postgresql", &dynamic)
+        .start()
+        .await?;
+    let old = cluster.wait_healthy().await?;
+    let new = cluster.others(old)[0];
+    let [old_port, new_port] = [old, new].map(|it| cluster.agents[it].postgres_port);
+    // PostgreSQL may log its running transactions after the switch. The next attempt then switches again.
+    wait_until("the standby's slot at the end of a file", cluster.timing.recovery(), async || {
+        sql::execute(old_port, "SELECT pg_switch_wal()").await?;
+        let end = sql::text(old_port, "SELECT pg_current_wal_flush_lsn()::text").await?;
+        let slots = format!("SELECT bool_and(restart_lsn >= '{end}'::pg_lsn - 1)::text FROM pg_replication_slots");
+        ensure!(sql::text(new_port, &slots).await? == "true");
+        Ok(())
+    })
+    .await?;
+    cluster.agents[old].kill_node().await?;
+    cluster.wait_new_leader(old).await?;
+    for _ in 0..4 {
+        let fill = "SELECT pg_logical_emit_message(false, 'test', ''), pg_switch_wal()";
+        sql::execute(new_port, fill).await?;
+        sql::execute(new_port, "CHECKPOINT").await?;
+    }
+    cluster.start_agent(old)?;
+    ensure!(cluster.wait_healthy().await? == new);
+    let log = cluster.agents[old].log();
+    ensure!(!log.contains("has already been removed"), "{log}");
+    cluster.pass();
+    Ok(())
+}
+
 /// Both the old and the new primary have recycled the WAL around the divergence, so pg_rewind and recovery must use the archive. With
 /// pg_rewind disabled, the member is reinitialized if the configuration allows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

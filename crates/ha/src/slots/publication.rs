@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use primacy_config::{ClusterType, GlobalConfig};
-use primacy_model::{Cluster, SlotKind, Status, WalStatus, slot_name};
+use primacy_model::{Cluster, Lsn, SlotKind, Status, WalStatus, slot_name};
 
 use super::state::SlotsProgress;
 use crate::situation::Local;
@@ -12,6 +12,9 @@ use crate::time::Moment;
 
 /// Time for which an expired slot is reported. Its member may have left for good.
 const EXPIRED_SLOT_MAX_AGE: Duration = Duration::from_secs(3600);
+
+/// The smallest `wal_segment_size`, of which each other size is a multiple.
+const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Builds `/status` with the slot positions, the leader's position under its own slot name, and the member slots to retain.
 pub(crate) fn published(
@@ -41,7 +44,7 @@ pub(crate) fn published(
             slots.insert(slot.name.clone(), lsn);
         }
     }
-    slots.insert(own.clone(), wal.position());
+    slots.insert(own.clone(), within_last_segment(wal.position()));
 
     for name in &cluster.status.retain_slots {
         seen.entry(name.clone()).or_insert(now);
@@ -71,6 +74,15 @@ pub(crate) fn published(
         current_site: local.site.clone(),
         flushed: None,
         archived: super::archive::published(wal, cluster),
+    }
+}
+
+/// Returns a position in the WAL file that has the last record before `end`. The WAL of an idle primary with `archive_timeout` ends
+/// exactly with a file. After a failover, it rejoins only if its successor has kept that file for the comparison.
+fn within_last_segment(end: Lsn) -> Lsn {
+    match end.0.is_multiple_of(MIN_SEGMENT_BYTES) {
+        true => Lsn(end.0.saturating_sub(1)),
+        false => end,
     }
 }
 

@@ -99,7 +99,11 @@ fn failsafe_accepted_leader_continues_without_the_store() {
     assert_eq!(leader.name, *"pg1");
     assert_eq!(leader.ttl, Some(TTL));
     let slots = leader.slots.expect("positions");
-    assert_eq!(slots.get("pg1"), Some(&world::POSITION));
+    // The position is the end of a WAL file.
+    assert_eq!(
+        slots.get("pg1"),
+        Some(&primacy_model::Lsn(world::POSITION.0 - 1))
+    );
     assert_eq!(
         driver.machine.memory().failsafe.positions.get("pg2"),
         Some(&Lsn(5))
