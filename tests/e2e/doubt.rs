@@ -133,9 +133,9 @@ async fn a_new_agent_resumes_the_server_that_a_doubt_has_suspended_as_root() -> 
     let released = wait_roles(&cluster.agents[old], "replica", 503).await;
     let killed = cluster.agents[old].sigkill().await;
     let started = cluster.start_agent(old);
-    let kept = session.batch_execute(LOCAL_COMMIT).await;
     wake();
     released.and(killed).and(started)?;
+    let kept = session.batch_execute(LOCAL_COMMIT).await;
     kept.context("the server was not resumed")?;
     cluster.wait_healthy().await?;
     cluster.pass();

@@ -143,9 +143,6 @@ async fn check_host(configuration: &mut Configuration) -> anyhow::Result<(Server
     if let Err(error) = server.stop_private_server().await {
         tracing::warn!("{}", primacy_model::chain(&error));
     }
-    if let Err(error) = server.resume_abandoned(within(CHECK_TIMEOUT)).await {
-        tracing::warn!("{}", primacy_model::chain(&error));
-    }
     configuration.know(known?);
     if let Some(trial) = configuration.due_trial(version) {
         configuration.trial = trial.run(&server).await;

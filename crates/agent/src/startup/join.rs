@@ -60,6 +60,10 @@ pub(super) async fn join(
     let Some(cluster) = read(&store, false).await else {
         return Ok(None);
     };
+    // Without the store, the doubt of the previous agent has not ended, and this agent could not stop a deposed primary.
+    if let Err(error) = server.resume_abandoned(within(CHECK_TIMEOUT)).await {
+        tracing::warn!("{}", primacy_model::chain(&error));
+    }
     let peers = settings::peer_client(config);
     refuse_namesake(&cluster, config, &peers).await?;
 
