@@ -191,7 +191,7 @@ async fn after_a_failover() -> Result<()> {
     )?;
     cluster.start_agent(old)?;
     let text = format!(
-        "{name} has rows that the leader does not have, and cannot be repaired (use_pg_rewind is off). Run `primacy reinit e2e {name}`"
+        "{name} may have rows that the leader does not have, and cannot be repaired (use_pg_rewind is off). Run `primacy reinit e2e {name}`"
     );
     wait_shown(&cluster, old, ProblemKind::Diverged, &text).await?;
     for path in ["/replica", "/read-only", "/asynchronous"] {

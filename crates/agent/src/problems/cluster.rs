@@ -135,7 +135,7 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             ),
             (false, _) => format!("cannot be repaired (use_pg_rewind is off). Run {reinit}"),
         };
-        let text = format!("{name} has rows that the leader does not have, and {state}");
+        let text = format!("{name} may have rows that the leader does not have, and {state}");
         report(ProblemKind::Diverged, name, text);
     }
     if status.global.leader_ttl.is_some() && cluster.is_led_by(name) {

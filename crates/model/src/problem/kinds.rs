@@ -113,7 +113,7 @@ kinds! {
         "No member holds the leader lock, so applications cannot write. Usually the primary has failed, and no standby was promoted automatically because it may be missing commits."
         => "Run `primacy why`, which prints why each member was not promoted. Start all members that are down, above all the former primary. If that is not possible, `primacy list` names the member with the most WAL, and says which commits a forced failover to that member would lose.";
     UnmanagedPrimary "cluster.unmanaged-primary" Critical:
-        "No member holds the leader lock, but the last primary still runs, usually because its agent was stopped in maintenance mode. No standby is promoted, because that would cause a split brain. Applications that connect directly can still write, but those behind the router or a health check cannot."
+        "No member holds the leader lock, but the last primary still runs, usually because its agent was stopped in maintenance mode. No standby is promoted, because that would cause a split brain. The server still accepts writes, but load balancers that ask its agent no longer send clients to it."
         => "Start the agent on the primary's host, so that it takes the leader lock again. To fail over instead, stop PostgreSQL on that host, and a standby is then promoted automatically.";
     CommitsWait "cluster.commits-wait" Critical:
         "Commits are blocked because no synchronous standby confirms them. Either a synchronous standby is connected and confirms nothing, or none is connected. The primary cannot continue without one while `synchronous_mode_strict` is on or the DCS is unreachable."
