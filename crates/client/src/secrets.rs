@@ -13,7 +13,7 @@ const MIN_LENGTH: usize = 4;
 /// Parts of the names of settings, variables, and options whose values are secret.
 const WORDS: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "credential"];
 /// Endings of names that contain such a word, and whose values are no secret.
-const PUBLIC_ENDINGS: [&str; 5] = ["file", "encryption", "pgpass", "_dir", "_length"];
+const PUBLIC_ENDINGS: [&str; 6] = ["file", "encryption", "pgpass", "sslkey", "_dir", "_length"];
 /// The settings that contain a command, apart from the callbacks and the names that end in `command`.
 const COMMANDS: [&str; 3] = ["pre_promote", "before_stop", "after_upgrade"];
 /// The shortest part of a hidden value that is also hidden on its own. Shorter parts are mostly ordinary words.
@@ -214,6 +214,7 @@ mod tests {
     fn values_that_may_contain_a_password_are_hidden() {
         for (name, value, is_hidden) in [
             ("password", json!(1234), true),
+            ("primary_conninfo", json!("host=a sslkey=/etc/a.pem"), false),
             ("app.jwt_secret", json!("x"), true),
             ("AWS_SECRET_ACCESS_KEY", json!("x"), true),
             ("primary_conninfo", json!("host=a password = 'x y'"), true),
