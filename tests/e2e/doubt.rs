@@ -180,8 +180,9 @@ async fn the_loss_of_either_standby_or_store_fails_no_check_as_root() -> Result<
     cluster.network()?.cut_off(standby, Some(&api))?;
     keeps_passing(&cluster.agents[old], "no pulses").await?;
 
-    let writer = cluster.writer().await?;
     cut_store(&cluster)?;
+    keeps_passing(&cluster.agents[old], "an idle replication connection").await?;
+    let writer = cluster.writer().await?;
     keeps_passing(&cluster.agents[old], "only confirmations").await?;
     cluster.network()?.heal()?;
     cluster.wait_healthy().await?;

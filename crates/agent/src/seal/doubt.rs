@@ -164,6 +164,10 @@ impl Verifier {
                     self.doubt.record_contact(&new.application_name);
                 }
             }
+            // An idle primary would otherwise be suspended although its standbys reach it, and only that would make them replace it.
+            if before.is_empty() && !connections.is_empty() {
+                let _ = self.server.write_empty_commit(limit).await;
+            }
             before = connections;
         }
     }

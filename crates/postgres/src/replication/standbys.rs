@@ -72,6 +72,13 @@ impl Server {
         Ok(rows.iter().filter_map(connection).collect())
     }
 
+    /// Writes a commit record, which the standbys of an idle primary can confirm. An empty transaction waits for no standby, and the
+    /// WAL writer flushes it within `wal_writer_delay`.
+    pub async fn write_empty_commit(&self, deadline: Instant) -> Result<(), Error> {
+        let sql = "SELECT pg_catalog.txid_current()";
+        self.query(sql, deadline).await.map(drop)
+    }
+
     /// Sends the second signal to the walsenders in a value of [`STUCK_WALSENDERS`].
     pub(crate) async fn end_stuck_walsenders(&self, pids: &str, deadline: Instant) {
         tracing::info!(
