@@ -135,6 +135,12 @@ mod long {
         for other in cluster.others(leader) {
             cluster.agents[other].kill_node().await?;
         }
+        wait_until("the demotion", cluster.timing.recovery(), async || {
+            let status = cluster.agents[leader].get("/patroni").await?;
+            ensure!(status["role"] == "replica", "{status}");
+            Ok(())
+        })
+        .await?;
         let report = cluster.control_ok(&recover).await?;
         ensure!(
             report.contains("1 of 1 members can decide, 1 are needed"),
@@ -142,18 +148,15 @@ mod long {
         );
         // The survivor has demoted itself, and cannot know that the others have not continued without it.
         let name = cluster.agents[leader].name.clone();
-        wait_until(
-            "the operator's choice",
-            cluster.timing.recovery(),
-            async || {
-                cluster
-                    .control(&["failover", "--candidate", &name, "--force"])
-                    .await?;
-                ensure!(cluster.agents[leader].check("/primary").await? == 200);
-                Ok(())
-            },
-        )
+        wait_until("the advice", cluster.timing.recovery(), async || {
+            let list = cluster.control_ok(&["list"]).await?;
+            ensure!(list.contains(&format!("--candidate {name}")), "{list}");
+            Ok(())
+        })
         .await?;
+        cluster
+            .control_ok(&["failover", "--candidate", &name, "--force"])
+            .await?;
         writer.wait_progress(cluster.timing.recovery()).await?;
 
         cluster.start_all()?;

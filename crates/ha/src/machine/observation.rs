@@ -226,6 +226,7 @@ impl Machine {
             self.memory.operation = None;
         }
         let Some(view) = &self.view else { return };
+        self.memory.race.has_raced_on_invalid_records &= view.sync.is_recovered;
         self.memory.race.is_operator_candidate = view.is_unlocked()
             && view.failover.as_ref().is_some_and(|request| {
                 !request.is_switchover() && request.candidate.as_ref() == Some(&self.local.name)

@@ -450,8 +450,10 @@ impl Machine {
                 self.memory.race.position = self.server.wal.as_ref().map(|wal| wal.position());
                 let sync = self.view.as_ref().map(|view| &view.sync);
                 let wanted = self.global.synchronous_mode != SynchronousMode::Off;
-                let judged = sync.filter(|sync| wanted || sync.is_recovered);
-                self.memory.race.sync_version = judged.and_then(|sync| sync.version);
+                self.memory.race.sync_version =
+                    sync.filter(|_| wanted).and_then(|sync| sync.version);
+                self.memory.race.has_raced_on_invalid_records =
+                    sync.is_some_and(|sync| sync.is_recovered);
             }
             _ => {}
         }

@@ -104,7 +104,7 @@ pub(crate) fn has_inherited_lock(s: &Situation<'_>, cluster: &Cluster) -> bool {
     has_invalid_records(s, cluster)
         && !s.is_primary()
         && !s.is_being_promoted()
-        && s.memory.race.sync_version != cluster.sync.version
+        && !s.memory.race.has_raced_on_invalid_records
 }
 
 /// Releases such a lock. A job must end first, and a running server must show its role.

@@ -76,6 +76,8 @@ pub struct RaceProgress {
     pub acquisition_outcome_unknown: bool,
     /// The version of `/sync` on which the race was decided.
     pub sync_version: Option<Version>,
+    /// This member has requested the lock although `/sync` is marked as outdated. The end of that mark clears it.
+    pub has_raced_on_invalid_records: bool,
     /// The WAL position with which this member last requested the lock. It is cleared when the server is a primary.
     pub position: Option<Lsn>,
     /// Since when no member leads, neither by the leader key nor by a failsafe promise.

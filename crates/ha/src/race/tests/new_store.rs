@@ -235,13 +235,16 @@ fn race_recovered_store_leaves_the_lock_only_to_a_running_primary() {
         asynchronous(World::of("pg1").stopped(ControlState::InProduction)).step(),
         Step::Store(StoreStep::ReleaseLeader { optime: None })
     );
-    // An earlier race does not count, but the one that has judged the marked key does.
-    let releases = |version| {
-        let world = stopped().with(|w| w.memory.race.sync_version = version);
+    // An earlier race does not count. The operator's candidate keeps its lock, whichever version `/sync` has by now.
+    let releases = |has_raced| {
+        let world = stopped().with(|w| {
+            w.memory.race.sync_version = Some(Version(0));
+            w.memory.race.has_raced_on_invalid_records = has_raced;
+        });
         world.step() == Step::Store(StoreStep::ReleaseLeader { optime: None })
     };
-    assert!(releases(Some(Version(0))));
-    assert!(!releases(stopped().cluster.sync.version));
+    assert!(releases(false));
+    assert!(!releases(true));
 }
 
 #[test]
