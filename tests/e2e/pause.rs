@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{StoreKind, TestCluster, programs, wait_until};
+use primacy_testkit::{StoreKind, TestCluster, programs, sql, wait_until};
 use tokio::time::Instant;
 
 /// If the primary's agent is lost in a paused cluster, its server keeps running and no member takes over.
@@ -62,7 +62,13 @@ async fn no_standby_is_promoted_beside_a_primary_without_its_agent() -> Result<(
     cluster.agents[old].sigterm(within).await?;
     cluster.control_ok(&["resume", SCOPE]).await?;
 
+    // A smart shutdown refuses the standbys' logins, and still serves the writer.
+    let mut session = None;
     for restarts_agents in [false, true] {
+        if restarts_agents {
+            session = Some(sql::connect(cluster.agents[old].postgres_port, "job").await?);
+            by_hand(&cluster, old, &["stop", "-m", "smart", "-W"])?;
+        }
         for member in cluster.others(old).into_iter().filter(|_| restarts_agents) {
             cluster.agents[member].sigkill().await?;
             cluster.start_agent(member)?;
@@ -86,6 +92,7 @@ async fn no_standby_is_promoted_beside_a_primary_without_its_agent() -> Result<(
     .await?;
 
     by_hand(&cluster, old, &["stop", "-m", "fast"])?;
+    drop(session);
     cluster.wait_new_leader(old).await?;
     cluster.start_agent(old)?;
     cluster.wait_healthy().await?;

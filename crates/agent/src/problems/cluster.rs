@@ -84,7 +84,7 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
     if let Some(ConnUrl { host, port, .. }) = &status.unmanaged_primary {
         let text = format!(
             "the last primary still runs at {host}:{port} without the leader lock, so no standby is promoted. Start the agent on that host, \
-             or stop its PostgreSQL. A forced failover would create a second primary"
+             or stop its PostgreSQL. A forced failover would create a second primary, unless an unrelated server now has that address"
         );
         report(ProblemKind::UnmanagedPrimary, scope, text);
     } else if cluster.is_unlocked() && exists && !status.global.pause && !is_promised {

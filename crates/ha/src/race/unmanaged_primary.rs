@@ -4,7 +4,7 @@
 //! neither does. So a standby that has not seen the leader outside maintenance mode asks that server itself. A server that cannot be
 //! reached delays nothing, because a failed host looks the same.
 
-use primacy_model::{Cluster, ConnUrl};
+use primacy_model::{Cluster, ConnUrl, Role};
 
 use super::state::RACE_INTERVAL;
 use crate::decision::{LogLevel, Step};
@@ -45,17 +45,24 @@ pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
 }
 
 /// Returns the addresses of the last leader that this agent has seen, and of the last one that has written `/status`. An agent that
-/// started after the lock expired knows only the second, and Patroni publishes only the first.
+/// started after the lock expired knows only the second, and Patroni publishes only the first. A server that its agent
+/// has demoted is left out, because it refuses logins for as long as its recovery takes.
 fn last_primaries(s: &Situation<'_>, cluster: &Cluster) -> Vec<ConnUrl> {
     let seen = s.last_healthy.and_then(Cluster::leader_member);
     let seen = seen.and_then(|it| it.data.conn_url.as_ref());
     let published = (cluster.status.flushed.as_ref()).and_then(|it| it.conn_url.as_ref());
-    (seen
-        .into_iter()
-        .chain(published.filter(|url| Some(*url) != seen)))
-    .filter(|url| **url != s.local.conn_url)
-    .filter_map(|url| ConnUrl::parse(url))
-    .collect()
+    let is_demoted = |url: &String| {
+        let mut members = cluster.members.iter().map(|it| &it.data);
+        members.any(|it| {
+            it.conn_url.as_ref() == Some(url)
+                && matches!(it.role, Some(Role::Replica | Role::Demoted))
+        })
+    };
+    let published = published.filter(|url| Some(*url) != seen);
+    (seen.into_iter().chain(published))
+        .filter(|url| **url != s.local.conn_url && !is_demoted(url))
+        .filter_map(|url| ConnUrl::parse(url))
+        .collect()
 }
 
 impl Machine {

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tokio_postgres::error::SqlState;
 
 use crate::health::probe::greet;
-use crate::{Conninfo, Error, Server, WalsenderClient};
+use crate::{Conninfo, Server, WalsenderClient};
 
 /// Maximum time for the TCP handshake, which the kernel of even a saturated host completes at once. A failed host delays a leader race
 /// by this time.
@@ -16,7 +15,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Server {
     /// Returns whether PostgreSQL runs at this address, and has not shown that it accepts no writes. A server that is busy, hangs, or
-    /// refuses the login may still acknowledge commits.
+    /// refuses the login may still acknowledge commits, as during a smart shutdown or after a crash recovery.
     pub async fn finds_primary(&self, host: &str, port: u16) -> bool {
         let began = Instant::now();
         let (connected_by, deadline) = (began + HANDSHAKE_TIMEOUT, began + ANSWER_TIMEOUT);
@@ -34,10 +33,6 @@ impl Server {
             let mut client = WalsenderClient::connect(&server, credentials, deadline).await?;
             client.show("transaction_read_only", deadline).await
         };
-        match read_only.await {
-            Ok(value) => value == "off",
-            Err(Error::Refused { code, .. }) => code != SqlState::CANNOT_CONNECT_NOW.code(),
-            Err(_) => true,
-        }
+        !read_only.await.is_ok_and(|value| value == "on")
     }
 }

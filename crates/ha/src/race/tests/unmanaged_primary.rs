@@ -35,6 +35,14 @@ fn race_unmanaged_primary_waits_only_while_that_server_answers() {
 }
 
 #[test]
+fn a_server_that_its_agent_has_demoted_is_not_asked() {
+    let role = Some(primacy_model::Role::Replica);
+    assert!(acquires(
+        after_maintenance().with(|w| w.cluster.members[0].data.role = role)
+    ));
+}
+
+#[test]
 fn a_new_agent_finds_the_last_primary_in_the_status_key() {
     let world = after_maintenance().with(|w| {
         w.cluster.members.remove(0);
