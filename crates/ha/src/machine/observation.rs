@@ -105,7 +105,11 @@ impl Machine {
                     && observation.data_directory == DataDirectory::Valid =>
                 {
                     // Without signs of a standby, assume a primary's data, and a primary if the server runs but does not respond.
-                    let standby = observation.recovery_signal || starting;
+                    // A primary in a smart shutdown refuses logins too, and still commits.
+                    let state = observation.control.as_ref().map(|it| it.state);
+                    let is_in_production = state == Some(primacy_model::ControlState::InProduction)
+                        && !observation.backup_label;
+                    let standby = observation.recovery_signal || starting && !is_in_production;
                     memory.role = match observation.process {
                         Process::Running(_) if !standby => Role::Primary,
                         process if standby || process.is_alive() => Role::Replica,

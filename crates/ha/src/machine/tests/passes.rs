@@ -946,3 +946,17 @@ fn each_edit_of_the_history_is_undone_once() {
         assert_eq!(driver.seen.iter().filter(writes).count(), 1, "{edit}");
     }
 }
+
+#[test]
+fn a_new_agent_demotes_a_replaced_primary_that_is_in_a_smart_shutdown() {
+    let world = World::of("pg1").with(|w| {
+        w.cluster.leader = Some(world::leader("pg2"));
+        w.server.wal = None;
+        w.server.readiness = primacy_model::Readiness::Rejecting;
+        w.server.control = Some(world::control(primacy_model::ControlState::InProduction));
+    });
+    let mut driver = Driver::starting(world);
+    let stops = |action: &Action| matches!(action, Action::StartJob(Job::Stop { .. }));
+    driver.pass_time(Duration::from_secs(1), stops);
+    assert!(driver.saw(stops));
+}
