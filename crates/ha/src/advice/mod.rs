@@ -97,7 +97,9 @@ impl<'a> Wal<'a> {
     /// Returns whether this WAL may have left the shorter `other` at a promotion that `/history` lacks. Two such promotions can even
     /// choose the same timeline.
     fn may_have_left(&self, other: &Self, cluster: &Cluster) -> bool {
-        let is_unrecorded = cluster.timeline().is_some_and(|it| it < self.timeline);
+        // The history in a recovered or restored store may simply be older than all members.
+        let is_unrecorded =
+            !cluster.sync.is_recovered && cluster.timeline().is_some_and(|it| it < self.timeline);
         (is_unrecorded || other.timeline < self.timeline)
             && (cluster.own_history().iter()).all(|it| it.timeline != other.timeline)
     }
