@@ -274,7 +274,7 @@ fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
 /// Returns free ports below the ephemeral range. Otherwise an outgoing connection could take a dead member's port and block its restart.
 fn free_ports(count: usize) -> anyhow::Result<Vec<u16>> {
     const FIRST: u16 = 12_000;
-    const LAST: u16 = 32_000;
+    const LAST: u16 = 20_000;
     let start = rand::rng().random_range(FIRST..LAST);
     // Keep the listeners open, so that no port is chosen twice.
     let listeners: Vec<TcpListener> = (start..LAST)
