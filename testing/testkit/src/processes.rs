@@ -74,14 +74,21 @@ pub fn descendants(root: Pid) -> BTreeSet<Pid> {
     descendants_of(&BTreeSet::from([root]), &live_processes())
 }
 
+/// Begins an immediate shutdown, also of a server whose processes are all suspended.
+fn quit(postmaster: Pid) {
+    signal(postmaster, Signal::SIGQUIT);
+    for pid in descendants(postmaster).into_iter().chain([postmaster]) {
+        signal(pid, Signal::SIGCONT);
+    }
+}
+
 /// Gives the server of this directory time for an immediate shutdown. A killed server would leave a megabyte in `/dev/shm`, which has
 /// only 64 MB in a container.
 pub fn quit_server(data_dir: &Path) {
     let Some(pid) = postmaster_pid(data_dir).filter(|pid| is_postmaster(*pid)) else {
         return;
     };
-    signal(pid, Signal::SIGQUIT);
-    signal(pid, Signal::SIGCONT);
+    quit(pid);
     let give_up = Instant::now() + QUIT_TIMEOUT;
     while alive(pid) && Instant::now() < give_up {
         std::thread::sleep(Duration::from_millis(5));
@@ -106,8 +113,7 @@ pub fn end_all(scratch: &Path) {
             if Instant::now() > postmasters_until {
                 signal(pid, Signal::SIGKILL);
             } else if others.is_empty() && asked.insert(pid) {
-                signal(pid, Signal::SIGQUIT);
-                signal(pid, Signal::SIGCONT);
+                quit(pid);
             }
         }
         std::thread::sleep(Duration::from_millis(20));
