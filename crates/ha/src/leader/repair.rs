@@ -53,19 +53,27 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("writing /sync once more");
         return Some(Step::Store(StoreStep::WriteSync(cluster.sync.clone())));
     }
-    // A synchronous leader replaces another member's `/sync` anyway. Without the mark, its standbys would be eligible until then.
-    let is_own = !s.sync_is_active(cluster) || cluster.sync.has_leader(s.me());
-    let leads = s.wal().is_some_and(|wal| wal.is_primary()) && is_own;
+    // A synchronous leader writes `/sync` before its promotion, and that write must not keep the outdated names.
+    let leads = s.wal().is_some_and(|wal| wal.is_primary()) || s.wants_sync();
     if cluster.sync.is_recovered && (leads || s.global.standby_cluster.is_some()) {
         why.record(
             Rule::DataRepairKeys,
             "/sync is marked as possibly outdated, and this member leads",
         );
         why.summary("writing /sync once more");
-        return Some(Step::Store(StoreStep::WriteSync(SyncState {
-            is_recovered: false,
-            ..cluster.sync.clone()
-        })));
+        // Without the mark, the members in the key are eligible for promotion, although they may be missing later commits.
+        let sync = match s.wants_sync() {
+            true => SyncState {
+                leader: Some(s.me().clone()),
+                version: cluster.sync.version,
+                ..SyncState::default()
+            },
+            false => SyncState {
+                is_recovered: false,
+                ..cluster.sync.clone()
+            },
+        };
+        return Some(Step::Store(StoreStep::WriteSync(sync)));
     }
     None
 }
