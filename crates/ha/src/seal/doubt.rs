@@ -148,6 +148,7 @@ impl Doubt {
     }
 
     /// Records how a standby sees the leader. A standby that cannot read the store knows no leader, sends no pulses, and cannot take over.
+    /// But after the deadline, it may have taken over, and have lost the store and its role since.
     pub fn record_response(
         &mut self,
         me: &MemberName,
@@ -157,9 +158,9 @@ impl Doubt {
         now: Moment,
     ) {
         match &pulse.leader {
-            None => self.note(standby, sent, now),
+            None if !self.is_doubted(now) => self.note(standby, sent, now),
             Some(leader) if leader == me => self.note(standby, sent - pulse.silence, now),
-            Some(_) => {}
+            _ => {}
         }
     }
 

@@ -193,6 +193,18 @@ fn a_member_that_cannot_have_been_promoted_ends_no_doubt() {
 }
 
 #[test]
+fn a_member_that_knows_no_leader_ends_no_doubt() {
+    let wakes = |promised_until| {
+        run(|c| {
+            (c.frozen, c.lost, c.lack_store) = (FAULT..13_000, &[], true);
+            c.promised_until = promised_until;
+        })
+    };
+    assert_eq!(wakes(None).callbacks, [13_500]);
+    assert!(wakes(Some(30_000)).callbacks.is_empty());
+}
+
+#[test]
 fn a_slow_store_does_not_move_the_addresses_with_every_read() {
     for read_time in (510..2000).step_by(70) {
         let outcome = run(|c| c.read_time = Some(read_time));
