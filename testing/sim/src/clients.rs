@@ -140,9 +140,8 @@ impl World {
         invariants::one_version::accepts_writes(self, node);
         let waited = (level == Level::On).then_some(position);
         invariants::single_writer::acknowledged(self, node, branch, waited);
-        // In pause, the operator is responsible for a second primary.
-        let second = self.takes_for_paused(node) && !self.store.is_led_by(node);
-        if level == Level::On && self.promises() && !second {
+        let is_replaced = invariants::single_writer::replaced_in_pause(self, node).is_some();
+        if level == Level::On && self.promises() && !is_replaced {
             let end = self.clients.guaranteed.entry(branch).or_default();
             *end = position.max(*end);
             invariants::published_first::check(self);

@@ -156,6 +156,8 @@ pub enum What {
     StoreSlow,
     /// The store refuses writes, except for deletions.
     StoreFull,
+    /// At the end of the fault's duration, the store loses its majority. It is then recovered with the keys that it had at the beginning.
+    RecoverStore,
     AnswersOfStoreLate,
     RequestsToStoreLate,
     StoreLosesAnswers(u32),
@@ -203,6 +205,14 @@ impl What {
         )
     }
 
+    /// Returns whether the fault can hold up a message between members for seconds.
+    pub(crate) fn delays_messages(&self) -> bool {
+        matches!(
+            self,
+            What::SlowNetwork | What::LossyNetwork | What::SlowLink(_) | What::LossyLink(_)
+        )
+    }
+
     pub(crate) fn is_store_outage(&self) -> bool {
         matches!(
             self,
@@ -221,6 +231,7 @@ impl What {
             What::StoreWithoutMajority
                 | What::StoreSlow
                 | What::StoreFull
+                | What::RecoverStore
                 | What::StoreLosesAnswers(_)
                 | What::Switchover { .. }
                 | What::ScheduledSwitchover
@@ -565,8 +576,8 @@ fn end(world: &mut World, index: usize) {
     {
         world.disturbed_at = world.now();
         let (_, node, what) = world.active.remove(position);
+        world.ended.push((world.now(), node, what.clone()));
         apply(world, node, &what, Duration::ZERO, false);
-        world.ended.push((world.now(), node, what));
     }
 }
 
@@ -586,9 +597,8 @@ pub(crate) fn outlasts(world: &World, lasts: Duration, time: Duration) -> bool {
 /// Ends all active faults.
 pub(crate) fn end_all(world: &mut World) {
     world.disturbed_at = world.now();
-    for (_, node, what) in std::mem::take(&mut world.active) {
-        apply(world, node, &what, Duration::ZERO, false);
-        world.ended.push((world.now(), node, what));
+    while let Some((index, ..)) = world.active.first() {
+        end(world, *index);
     }
     world.network.mend_all();
     for node in 0..world.nodes.len() {
@@ -637,14 +647,14 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
             world.servers[node].hang(begins, now);
             if !begins {
                 world.thaw(node);
-                resume_server(world, node);
+                world.unstall(node);
             }
         }
         What::HangServer => {
             let now = world.now();
             world.servers[node].hang(begins, now);
             if !begins {
-                resume_server(world, node);
+                world.unstall(node);
             }
         }
         What::FillDisk => count_fault(&mut world.servers[node].full, begins),
@@ -718,6 +728,8 @@ fn apply(world: &mut World, node: NodeId, what: &What, lasts: Duration, begins: 
                 world.renew_all_leases();
             }
         }
+        What::RecoverStore if begins => world.recover_store(lasts),
+        What::RecoverStore => {}
         What::StoreSlow => count_fault(&mut world.network.slow_store, begins),
         What::AnswersOfStoreLate => count_fault(&mut world.network.late_store[node], begins),
         What::RequestsToStoreLate => count_fault(&mut world.network.late_requests[node], begins),
@@ -815,12 +827,6 @@ fn out(world: &mut World, node: NodeId, begins: bool) {
     }
 }
 
-fn resume_server(world: &mut World, node: NodeId) {
-    if world.servers[node].hung == 0 {
-        world.unstall(node);
-    }
-}
-
 fn link(world: &mut World, from: End, to: End, begins: bool) {
     if begins {
         world.network.cut(from, to);
@@ -915,6 +921,7 @@ fn kind(what: &What) -> &'static str {
         What::JumpWallClock(_) => "wall clock jumps",
         What::StoreWithoutMajority => "store without majority",
         What::StoreChangesLeader => "store changes its leader",
+        What::RecoverStore => "store recovered from an outdated copy",
         What::StoreSlow => "store slow",
         What::AnswersOfStoreLate => "store's answers late",
         What::RequestsToStoreLate => "requests to the store late",

@@ -6,6 +6,7 @@
 
 mod ceilings;
 mod clients;
+mod doubt;
 mod failsafe;
 mod faults;
 mod history;

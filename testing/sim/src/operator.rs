@@ -40,6 +40,9 @@ impl World {
 
     /// Returns why the manual expects the operator to choose the leader.
     pub(crate) fn reason_to_choose(&self) -> Option<&'static str> {
+        if self.store.sync.as_ref().is_some_and(|it| it.is_recovered) {
+            return Some("the store was recovered");
+        }
         if self.lacks_intact_candidates() {
             return Some("too few candidates have the published WAL");
         }
@@ -75,9 +78,11 @@ impl World {
         if self.nodes[node].tags.nofailover() {
             self.remove_tags(node);
         }
-        let disk = &self.servers[node].disk;
-        let why = "the operator has forced a failover, and no running member has the commit";
-        self.guarantee_only(&[(disk.branch, disk.flushed)], why);
+        let disks = self.servers.iter().map(|server| &server.disk);
+        let usable = disks.filter(|disk| disk.valid && !disk.half_rewound);
+        let wals = Vec::from_iter(usable.map(|disk| (disk.branch, disk.flushed)));
+        let why = "the operator has forced a failover, and no disk has the commit";
+        self.guarantee_only(&wals, why);
         self.reverts.unpublished = None;
         self.chosen_at = Some(self.now());
         self.write_failover(&json!({"member": name}).to_string(), None);

@@ -29,6 +29,8 @@ pub struct Report {
     pub promotions: u64,
     /// How often a member replaced a silent leader.
     pub takeovers: u64,
+    /// How often a leader in doubt suspended its server.
+    pub suspensions: u64,
     /// Servers that the fence killed.
     pub fenced: u64,
     /// How often each invariant had to hold.
@@ -71,6 +73,7 @@ impl Report {
         self.unknown_answers += other.unknown_answers;
         self.promotions += other.promotions;
         self.takeovers += other.takeovers;
+        self.suspensions += other.suspensions;
         self.fenced += other.fenced;
         add_counts(&mut self.judged, &other.judged);
         add_counts(&mut self.excused, &other.excused);
@@ -91,13 +94,14 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{:.1} cluster-hours, {} events, {} commits acknowledged, {} not waited for, {} promotions, {} takeovers from silent leaders, {} killed by the fence, {} unknown answers of the store, {} returns from failsafe mode, a primary {:.1} s after the faults at the latest",
+            "{:.1} cluster-hours, {} events, {} commits acknowledged, {} not waited for, {} promotions, {} takeovers from silent leaders, {} suspensions, {} killed by the fence, {} unknown answers of the store, {} returns from failsafe mode, a primary {:.1} s after the faults at the latest",
             self.simulated.as_secs_f64() / 3600.0,
             self.events,
             self.acknowledged,
             self.interrupted,
             self.promotions,
             self.takeovers,
+            self.suspensions,
             self.fenced,
             self.unknown_answers,
             self.returns,

@@ -37,10 +37,11 @@ impl World {
         if self.agent_responds(sender, leader)
             && let Some(agent) = self.nodes[leader].agent.as_mut()
         {
-            let sender = Self::name(sender).as_str().into();
+            let (task, sender) = (agent.task(), Self::name(sender).as_str().into());
             agent
                 .standbys
                 .record_pulse(&sender, agent.machine.global(), now);
+            self.record_contact(task, &sender);
         }
     }
 

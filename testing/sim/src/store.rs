@@ -13,7 +13,7 @@ use primacy_model::{
 };
 use serde_json::{Map, Value};
 
-use crate::faults::Plan;
+use crate::faults::{self, Plan, What};
 use crate::history::Branch;
 use crate::invariants::{self, single_writer::Deposed};
 use crate::network::End;
@@ -31,7 +31,7 @@ const LAG: u64 = 1000;
 /// The number of revisions kept. All store servers know the older ones.
 const REVISIONS: usize = 64;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Lease {
     ttl: Duration,
     expires: Instant,
@@ -262,6 +262,53 @@ impl World {
         }
     }
 
+    /// Copies the keys that name leaders and members. After `age`, the store loses its majority, and is then recovered from that copy.
+    pub(crate) fn recover_store(&mut self, age: Duration) {
+        let store = &self.store;
+        let copy = Store {
+            leader: store.leader.clone(),
+            members: store.members.clone(),
+            status: store.status.clone(),
+            status_of: store.status_of,
+            sync: store.sync.clone(),
+            history: store.history.clone(),
+            failsafe: store.failsafe.clone(),
+            leases: store.leases.clone(),
+            ..Store::default()
+        };
+        let outage = self.millis(5_000, 90_000);
+        if copy.status.flushed.is_none() || self.now() + age + outage >= self.plan.length {
+            return;
+        }
+        self.after(age, move |world| {
+            world.after(outage, move |world| world.restore_store(copy));
+            faults::inject(world, 0, What::StoreWithoutMajority, outage);
+        });
+    }
+
+    /// Models `store recover`, which marks `/sync` before any agent reads the keys.
+    fn restore_store(&mut self, copy: Store) {
+        self.trace(|_| "store: recovered from a copy".into(), [16, 0, 0]);
+        let sync = SyncState {
+            is_recovered: true,
+            version: Some(self.store.version()),
+            ..copy.sync.clone().unwrap_or_default()
+        };
+        let store = &mut self.store;
+        *store = Store {
+            initialize: store.initialize.take(),
+            config: store.config.take(),
+            sync: Some(sync),
+            next: store.next,
+            revisions: std::mem::take(&mut store.revisions),
+            down: store.down,
+            full: store.full,
+            ..copy
+        };
+        self.half_taken_over = None;
+        self.notify(StoreKey::Unknown);
+    }
+
     /// Restarts every lease, because a new leader of the store cannot know how much of it has elapsed.
     pub(crate) fn renew_all_leases(&mut self) {
         let now = self.now();
@@ -375,10 +422,8 @@ impl World {
             invariants::bounded_loss::leader_taken(self, node);
         }
         invariants::last_copy::used(self, node, "a leader's");
-        if self.servers[node].is_primary() && self.takes_for_paused(node) {
-            // In pause, any primary may take a free lock. The operator must make sure that it is the right one.
-            self.history_of_commits().forget_guarantees();
-        }
+        invariants::no_lost_commit::leader_taken(self, node);
+        invariants::single_writer::leader_taken(self, node, false);
         let is_chosen = self.store.read().failover.is_some() || self.takes_for_paused(node);
         self.reverts
             .unpublished
@@ -452,6 +497,7 @@ impl World {
         invariants::ready_successor::taken_over(self, node);
         invariants::last_copy::used(self, node, "a leader's");
         invariants::short_outage::deposed(self, version);
+        invariants::single_writer::leader_taken(self, node, true);
         self.report.takeovers += 1;
         self.depose_leader();
         self.set_leader(Some((node, lease)));
@@ -463,8 +509,12 @@ impl World {
             return;
         };
         let lease = leader.lease.and_then(|lease| self.store.leases.get(&lease));
+        let machine = self.machine(leader.value);
+        let timeout = machine.map(|it| it.silence_timeout(self.wall_of(leader.value)));
         self.deposed = lease.map(|lease| Deposed {
             node: leader.value,
+            at: self.now(),
+            silence_timeout: timeout.unwrap_or_default(),
             until: lease.expires,
         });
     }

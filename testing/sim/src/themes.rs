@@ -282,6 +282,16 @@ const THEMES: &[Theme] = &[
         storm: older_disk,
     },
     Theme {
+        name: "recovered-store",
+        weight: 2,
+        prepare: |plan, rng| {
+            if rng.random_bool(0.8) {
+                synchronous(plan, rng);
+            }
+        },
+        storm: recovered_store,
+    },
+    Theme {
         name: "watchdog-without-store",
         weight: 1,
         prepare: |plan, rng| plan.watchdog_margin = Some([5, 1][rng.random_range(0..2)]),
@@ -636,6 +646,30 @@ fn former_primary_of_a_pause(storm: &mut Storm<'_>) {
         let target = storm.other();
         storm.add(lost + soon, lasts, target, What::KillNode);
     }
+}
+
+/// The store is recovered from a copy that has missed a change of the leader or of its standbys. The last leader may be down then.
+fn recovered_store(storm: &mut Storm<'_>) {
+    let (age, other) = (storm.ttl + storm.between(5.0, 30.0), storm.other());
+    storm.add(0.0, age, Target::Node(0), What::RecoverStore);
+    let (target, what) = storm.one_of(&[
+        (Target::Leader, What::Switchover { candidate: None }),
+        (Target::Leader, What::KillNode),
+        (other, What::KillNode),
+    ]);
+    let lasts = storm.between(5.0, age + 30.0);
+    storm.add(1.0, lasts, target, what);
+    if storm.rng.random_bool(0.6) {
+        let (at, lasts) = (age + storm.between(-3.0, 3.0), storm.between(30.0, 150.0));
+        storm.add(at, lasts, Target::Leader, What::KillNode);
+    }
+    // The operator chooses a leader only after a time without faults.
+    storm.add(
+        age + storm.ttl + 300.0,
+        1.0,
+        Target::Node(0),
+        What::BusyClients,
+    );
 }
 
 /// A member takes the lock while the store's answers are late, and is frozen before the first renewal.

@@ -8,15 +8,16 @@ pub(crate) fn became_primary(world: &mut World, node: NodeId) {
     if world.clients.guaranteed.is_empty() {
         return;
     }
-    let missing = world.missing_commit(node);
     // A primary without the leader lock replaces nobody's data.
-    if missing.is_some() && !world.store.is_led_by(node) {
+    if !world.has_promised(node) && !world.store.is_led_by(node) {
         let excuses = [
-            // In pause, the operator is responsible for a second primary.
-            (world.takes_for_paused(node), "a second primary in a pause"),
+            (
+                single_writer::replaced_in_pause(world, node).is_some(),
+                "a primary that was replaced in maintenance mode restarts",
+            ),
             // Its server restarts under a lease that has not expired, and acknowledges nothing without its standbys.
             (
-                single_writer::is_deposed(world, node),
+                single_writer::deposed(world, node).is_some(),
                 "a deposed leader restarts",
             ),
         ];
@@ -24,8 +25,19 @@ pub(crate) fn became_primary(world: &mut World, node: NodeId) {
             return world.excused(Invariant::NoLostCommit, why);
         }
     }
+    check(world, node);
+}
+
+/// Checks a running primary that takes a free leader lock, because the other members are then rewound to it.
+pub(crate) fn leader_taken(world: &mut World, node: NodeId) {
+    if world.servers[node].is_primary() && !world.clients.guaranteed.is_empty() {
+        check(world, node);
+    }
+}
+
+fn check(world: &mut World, node: NodeId) {
     world.judged(Invariant::NoLostCommit);
-    if let Some((branch, end)) = missing {
+    if let Some((branch, end)) = world.missing_commit(node) {
         let disk = &world.servers[node].disk;
         let text = format!(
             "{} became the primary with WAL up to {:X} on branch {}, without the commit at {end:X} on branch {branch} that was \

@@ -11,7 +11,8 @@ pub(crate) fn sync_written(world: &mut World) {
 }
 
 pub(crate) fn check(world: &mut World) {
-    let Some(sync) = world.store.sync.clone() else {
+    // The key of a recovered store permits no election.
+    let Some(sync) = world.store.sync.clone().filter(|it| !it.is_recovered) else {
         return;
     };
     if world.synchronous_mode() == primacy_config::SynchronousMode::Off {

@@ -14,6 +14,10 @@ pub(crate) const TIMELINE_CREATED_AGAIN: Rare = (
     Invariant::UsableData,
     "the leader has created its timeline again after its disk had returned",
 );
+pub(crate) const UNPUBLISHED_DIVERGENCE: Rare = (
+    Invariant::SafeAdvice,
+    "a member has not yet published that it may have diverged",
+);
 pub(crate) const OUTSIDE_FAILSAFE: Rare = (
     Invariant::StandbyCanFollow,
     "a standby is not in /failsafe, and so keeps streaming",
@@ -27,9 +31,10 @@ pub(crate) const NO_DECISION_IN_SLOW_STORE: Rare = (
     "the store is so slow that each view is outdated before the decision",
 );
 
-pub(crate) const ALL: [Rare; 5] = [
+pub(crate) const ALL: [Rare; 6] = [
     TWIN_IN_RACE,
     TIMELINE_CREATED_AGAIN,
+    UNPUBLISHED_DIVERGENCE,
     OUTSIDE_FAILSAFE,
     REQUEST_IN_FULL_STORE,
     NO_DECISION_IN_SLOW_STORE,

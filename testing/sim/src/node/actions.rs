@@ -9,9 +9,7 @@ use primacy_ha::{
 use primacy_leases::Publication;
 use primacy_model::Tags;
 
-use super::{
-    ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, SETTLING, STOP_AFTER_PAUSE, SUPERVISOR,
-};
+use super::{ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, STOP_AFTER_PAUSE, SUPERVISOR};
 use crate::failsafe::Answered;
 use crate::invariants::{explained, failsafe_return};
 use crate::network::End;
@@ -34,8 +32,9 @@ impl World {
                 let budget = self.nodes[node]
                     .true_time(deadline)
                     .saturating_sub(self.now());
-                // Observing a hung server takes until the deadline.
-                let delay = if self.servers[node].hung > 0 {
+                // Observing a hung server takes until the deadline, unless the agent has suspended it.
+                let server = &self.servers[node];
+                let delay = if server.hung > 0 && !server.is_suspended {
                     budget
                 } else {
                     self.millis(1, 20)
@@ -123,7 +122,8 @@ impl World {
             }
             // The job reads this from the machine.
             Action::WithdrawStop => {}
-            Action::Suspend(_) | Action::Resume => unreachable!("the model reports no doubt"),
+            Action::Suspend(postmaster) => self.suspend_server(node, postmaster),
+            Action::Resume => self.resume_server(node),
             Action::KillNow => {
                 let watched = self.nodes[node]
                     .agent
@@ -143,10 +143,7 @@ impl World {
                     agent.fence_order = order;
                 }
                 self.update_fence(node);
-                // The fence's response matters only if the fence is required.
-                if self.nodes[node].fence_required {
-                    self.agent_after(task, FENCE_ANSWER, move |world| world.fence_answers(task));
-                }
+                self.agent_after(task, FENCE_ANSWER, move |world| world.fence_answers(task));
             }
             Action::ForgetDivergence => self.servers[node].disk.diverged = false,
             Action::RememberNewerCopy => self.servers[node].disk.newer_copy = true,
@@ -230,7 +227,7 @@ impl World {
     }
 
     /// Returns whether the current or last agent considers the cluster paused. Such an agent neither demotes nor fences. If it dies or is
-    /// cut off before it sees the pause end, nothing stops its server. This is a documented limitation.
+    /// cut off before it sees the pause end, nothing stops its server.
     pub(crate) fn takes_for_paused(&self, node: NodeId) -> bool {
         let left_at = self.nodes[node].pause_left_at;
         self.believes_in_pause(node) || self.now() < left_at + STOP_AFTER_PAUSE
@@ -250,20 +247,24 @@ impl World {
         until.is_some_and(|until| now < until)
     }
 
-    /// Returns whether an agent could have kept its server from streaming from `upstream`. It must have run for a while, be able to act,
-    /// and know the leader. Unless `upstream` leads, it must also have had time to react. A hung server reads no settings, so it may still
-    /// connect to its former upstream.
-    pub(crate) fn is_attended(&self, node: NodeId, upstream: NodeId) -> bool {
-        let Some(agent) = &self.nodes[node].agent else {
-            return false;
+    /// Returns why no agent could have kept its server from connecting to `upstream`, which it has followed before that one's promotion.
+    pub(crate) fn why_unattended(&self, node: NodeId, upstream: NodeId) -> Option<&'static str> {
+        let place = &self.nodes[node];
+        let Some(agent) = place.agent.as_ref().filter(|_| !place.still()) else {
+            return Some("the agent of a standby is down or frozen");
         };
         let leads = self.store.leader.as_ref().map(|leader| leader.value);
         let knows = agent.leader.is_some_and(|(leader, since)| {
             Some(leader) == leads && (leader == upstream || self.now() > since + REPOINTING)
         });
+        // A hung server reads no settings.
         let moves_since = self.servers[node].moves_since;
         let takes_orders = moves_since.is_none_or(|since| self.now() > since + REPOINTING);
-        knows && takes_orders && self.now() > agent.since + SETTLING && !self.nodes[node].still()
+        match (knows, takes_orders) {
+            (false, _) => Some("the agent of a standby does not know the leader"),
+            (_, false) => Some("a standby has hung"),
+            _ => None,
+        }
     }
 
     /// Another member's agent asks this one to promise that it does not take over.
@@ -312,19 +313,23 @@ impl World {
         })
     }
 
-    /// Models `Server::finds_primary`: a server that hangs counts as a primary, and one that cannot be reached does not.
+    /// Models `Server::finds_primary`: a server that does not answer counts as a primary, and one that cannot be reached does not.
     fn ask_servers(&mut self, task: AgentTask, mut servers: Vec<primacy_model::ConnUrl>) {
         self.agent_after(task, Duration::from_millis(500), move |world| {
+            let mut unreached = Vec::new();
             servers.retain(|server| {
                 Self::node_of(&server.host).is_some_and(|peer| {
-                    let (here, there) = (End::Node(task.node), End::Node(peer));
+                    if !world.network.connects(task.node, peer) {
+                        unreached.push(peer);
+                        return false;
+                    }
                     let server = &world.servers[peer];
-                    world.network.passes(here, there)
-                        && world.network.passes(there, here)
-                        && server.running.is_some()
-                        && (server.is_primary() || server.hung > 0)
+                    server.running.is_some() && (server.is_primary() || !server.answers())
                 })
             });
+            if let Some(agent) = &mut world.nodes[task.node].agent {
+                agent.unreached = unreached;
+            }
             world.step(task, Event::ServersAnswered(servers));
         });
     }

@@ -15,11 +15,12 @@ use std::time::Duration;
 use primacy_config::Watchdog;
 use primacy_ha::{Contact, FenceOrder, Local, Machine, Moment, StandbyWatch};
 use primacy_leases::Leases;
-use primacy_model::{PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
+use primacy_model::{MemberName, PostmasterIdentity, Status, Tags, TakeoverMethod, Version};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Map, Value};
 
+use crate::doubt::Verifier;
 use crate::failsafe::Answered;
 use crate::faults::Plan;
 use crate::invariants::explained::Leaderless;
@@ -35,8 +36,6 @@ const FENCE_ANSWER: Duration = Duration::from_millis(3);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time after a pause until a second primary is stopped.
 const STOP_AFTER_PAUSE: Duration = Duration::from_secs(60);
-/// Time that a new agent gets to learn the state of its server.
-const SETTLING: Duration = Duration::from_secs(60);
 /// Time that an agent gets to disconnect from the old upstream after it learns of a new leader.
 const REPOINTING: Duration = Duration::from_secs(2);
 /// Delay before the service manager restarts an agent that exited.
@@ -89,6 +88,8 @@ pub(crate) struct Node {
     last_paused: bool,
     /// When an agent here last learned that a pause is over.
     pause_left_at: Instant,
+    /// Why another member was allowed to take the leader lock while this server ran as a primary in maintenance mode.
+    pub(crate) replaced_in_pause: Option<&'static str>,
     /// An operator asked for a new copy.
     pub(crate) reinitialize_asked: bool,
     /// The member has promised to refuse WAL until `/sync` has a later version than this, and when it did.
@@ -108,6 +109,7 @@ struct Fence {
 /// The agent's process.
 pub(crate) struct Agent {
     task: AgentTask,
+    pub(crate) name: MemberName,
     pub(crate) machine: Machine,
     /// State of the invariant checks.
     pub(crate) leaderless: Leaderless,
@@ -131,6 +133,11 @@ pub(crate) struct Agent {
     pub(crate) contact: Contact,
     pub(crate) pulses: PulseClient,
     pub(crate) standbys: StandbyWatch,
+    pub(crate) verifier: Verifier,
+    /// The agent has read the store, which the real one does before it starts its machine.
+    has_joined: bool,
+    /// The servers of former leaders that the agent could not reach when it last asked them.
+    pub(crate) unreached: Vec<NodeId>,
 }
 
 impl Agent {
@@ -185,6 +192,7 @@ impl Node {
             remove_diverged: plan.remove_diverged,
             last_paused: false,
             pause_left_at: Duration::ZERO,
+            replaced_in_pause: None,
             reinitialize_asked: false,
             refuses_until_after: None,
             copies_from: None,
@@ -226,7 +234,7 @@ impl Node {
     }
 
     /// Converts the node's clock to true time.
-    fn true_time(&self, moment: Moment) -> Instant {
+    pub(crate) fn true_time(&self, moment: Moment) -> Instant {
         let mine = moment
             .0
             .saturating_sub(Duration::from_secs(1_000 * (self.id as u64 + 1)));

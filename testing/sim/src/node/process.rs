@@ -13,6 +13,7 @@ use primacy_model::{Cluster, Observation, Process};
 
 use super::keys::SimulatedKeys;
 use super::{Agent, AgentTask};
+use crate::doubt::Verifier;
 use crate::invariants::explained::Leaderless;
 use crate::invariants::{Invariant, explained, failsafe_return};
 use crate::pulse::PulseClient;
@@ -39,6 +40,7 @@ impl World {
         );
         place.agent = Some(Agent {
             task,
+            name: Self::name(node).into(),
             machine,
             leaderless: Leaderless::default(),
             tick_at: None,
@@ -58,6 +60,9 @@ impl World {
             contact: Contact::default(),
             pulses: PulseClient::default(),
             standbys: StandbyWatch::default(),
+            verifier: Verifier::default(),
+            has_joined: false,
+            unreached: Vec::new(),
         });
         self.trace(
             |_| format!("{} agent starts", Self::name(node)),
@@ -149,6 +154,9 @@ impl World {
             explained::heard(self, task.node, &event);
             failsafe_return::heard(self, task.node, &event);
         }
+        if matches!(event, Event::ClusterRead(Ok(_))) {
+            self.join(task);
+        }
         let paused = self.believes_in_pause(task.node);
         let Some(agent) = self.nodes[task.node]
             .agent
@@ -162,6 +170,7 @@ impl World {
             let leads = leads.and_then(|name| World::node_of(name));
             if leads != agent.leader.map(|(leader, _)| leader) {
                 agent.leader = leads.map(|leader| (leader, now));
+                agent.unreached.clear();
             }
         }
 
@@ -189,6 +198,17 @@ impl World {
             self.queue(task, Publication::Status(status));
         }
         self.schedule_tick(task);
+        self.follow_doubt(task);
+    }
+
+    /// Models `Server::resume_abandoned` after an agent's first read of the store.
+    fn join(&mut self, task: AgentTask) {
+        if let Some(agent) = &mut self.nodes[task.node].agent
+            && agent.task == task
+            && !std::mem::replace(&mut agent.has_joined, true)
+        {
+            self.resume_server(task.node);
+        }
     }
 
     fn schedule_tick(&mut self, task: AgentTask) {

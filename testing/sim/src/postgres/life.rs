@@ -72,6 +72,9 @@ impl World {
         invariants::last_copy::used(self, node, "started");
         invariants::one_version::starts(self, node);
         let (now, recovery) = (self.now(), self.millis(200, 3_000));
+        self.nodes[node]
+            .replaced_in_pause
+            .take_if(|_| standby.is_some());
         let server = &mut self.servers[node];
         match standby {
             Some(upstream) => {
@@ -104,7 +107,8 @@ impl World {
             waiting: Vec::new(),
             senders: BTreeMap::new(),
             receiver: None,
-            connection: 0,
+            // The timeout of an earlier postmaster's connection must not end one of these.
+            connection: server.lives << 32,
             shutdown: None,
         });
         self.trace(
@@ -143,8 +147,11 @@ impl World {
         });
     }
 
-    /// Runs the events that were deferred while the server hung.
+    /// Runs the events that were deferred while the server hung, unless it still hangs.
     pub(crate) fn unstall(&mut self, node: NodeId) {
+        if self.servers[node].hung > 0 {
+            return;
+        }
         for (life, what) in std::mem::take(&mut self.nodes[node].stalled) {
             if self.life(node) == life {
                 what(self);
@@ -214,6 +221,7 @@ impl World {
     /// Simulates SIGKILL or a crash. Unflushed WAL is lost, and waiting clients get no response.
     pub(crate) fn kill_server(&mut self, node: NodeId, why: &'static str) {
         self.end_helper(node);
+        self.end_suspension(node);
         let Some(running) = self.servers[node].running.take() else {
             return;
         };
@@ -302,6 +310,10 @@ impl World {
     /// Starts a fast or immediate stop, without waiting for it.
     pub(crate) fn stop_server(&mut self, node: NodeId, fast: bool) {
         self.end_helper(node);
+        if self.end_suspension_for_stop(node) {
+            self.stop_server(node, fast);
+            return self.unstall(node);
+        }
         if self.servers[node].hung > 0 && self.servers[node].running.is_some() {
             // The signal stays pending until the server resumes.
             let stop: Happening = Box::new(move |world| world.stop_server(node, fast));

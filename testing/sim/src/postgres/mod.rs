@@ -8,6 +8,7 @@ mod life;
 mod observation;
 mod replay;
 mod streaming;
+mod suspension;
 mod upgrade;
 mod writing;
 
@@ -23,6 +24,8 @@ use crate::world::{Instant, NodeId, World};
 const FIRST_POSITION: u64 = 0x0100_0000;
 /// Size of a checkpoint record in bytes.
 const CHECKPOINT_RECORD: u64 = 120;
+/// Size of the commit record of an empty transaction in bytes.
+const EMPTY_COMMIT_RECORD: u64 = 40;
 /// `wal_retrieve_retry_interval`.
 const RETRIEVE_RETRY: Duration = Duration::from_secs(5);
 /// `wal_receiver_status_interval`: maximum time between position reports of a standby.
@@ -68,6 +71,8 @@ pub(crate) struct Server {
     /// The server is frozen by SIGSTOP or hung storage.
     pub(crate) hung: u32,
     hung_since: Option<Instant>,
+    /// An agent has suspended the server, which counts in `hung`.
+    pub(crate) is_suspended: bool,
     /// The end of the last hang.
     pub(crate) moves_since: Option<Instant>,
 }

@@ -47,7 +47,7 @@ impl World {
                 Phase::Starting | Phase::Stopping => Readiness::Rejecting,
             };
             let silent = server.hung_since.map(|since| self.now() - since);
-            let noticed = silent.filter(|silent| *silent >= PROBE_INTERVAL);
+            let noticed = silent.filter(|silent| *silent >= PROBE_INTERVAL && !server.is_suspended);
             seen.probes.connection = noticed;
             seen.probes.query = noticed.filter(|_| running.phase == Phase::Ready);
             if server.answers() {

@@ -125,12 +125,13 @@ impl World {
             && self.history.timeline(mine.branch) == self.history.timeline(theirs.branch);
         // Only an agent that knows the leader can prevent this. Without one, PostgreSQL receives incompatible records and reports errors.
         if reached && !fits && same_number && mine.flushed <= theirs.flushed {
-            if !self.is_attended(node, upstream) {
-                let why = "no agent can keep the standby from a timeline with the same number";
+            // Data with a history of its own gets no upstream before a comparison, whatever happens to its agent.
+            let has_only_followed = !mine.former_primary && !mine.diverged;
+            if has_only_followed && let Some(why) = self.why_unattended(node, upstream) {
                 self.excused(Invariant::UsableData, why);
                 return self.connect_later(node, connection);
             }
-            if self.reverts.repeats_timeline == Some(upstream) {
+            if has_only_followed && self.reverts.repeats_timeline == Some(upstream) {
                 self.excused_as(invariants::rare::TIMELINE_CREATED_AGAIN);
                 return self.connect_later(node, connection);
             }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{IMPATIENT, Level, PANIC_DELAY, STATUS_INTERVAL, UNINTERRUPTIBLE, Waiting};
+use super::{
+    EMPTY_COMMIT_RECORD, IMPATIENT, Level, PANIC_DELAY, STATUS_INTERVAL, UNINTERRUPTIBLE, Waiting,
+};
 use crate::synchronous::Names;
 use crate::world::{NodeId, World};
 
@@ -50,6 +52,13 @@ impl World {
             _ => self.server_after(node, UNINTERRUPTIBLE, move |world| {
                 world.interrupt_commit(node, position, terminated)
             }),
+        }
+    }
+
+    /// `Server::write_empty_commit`.
+    pub(crate) fn write_empty_commit(&mut self, node: NodeId) {
+        if self.servers[node].writable() {
+            self.append(node, EMPTY_COMMIT_RECORD);
         }
     }
 
