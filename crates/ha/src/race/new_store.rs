@@ -12,7 +12,7 @@
 //! - Data that a standby used last never leads by itself. An operator can choose that member with `failover --candidate`.
 //!
 //! The keys of a store that was recovered or restored, or in which an operation was abandoned, may be older than a failover. The command
-//! marks `/sync`. Until a primary has removed that mark, only a running primary or an operator's candidate leads.
+//! marks `/sync`. Until a leader has removed that mark, only a running primary or an operator's candidate leads.
 
 use std::time::Duration;
 

@@ -17,7 +17,12 @@ use crate::situation::Situation;
 /// Returns what this member does instead of racing for the lock, or `None` if it may race.
 pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
     let race = &s.memory.race;
-    if race.was_leader_managed
+    // Maintenance mode may have begun and ended while this member could not read the store.
+    let version = |view: &Cluster| view.config.as_ref().map(|it| it.version);
+    let has_missed_change = s
+        .last_healthy
+        .is_some_and(|it| version(it) != version(cluster));
+    if race.was_leader_managed && !has_missed_change
         || race.is_operator_candidate
         || s.global.pause
         || s.global.standby_cluster.is_some()

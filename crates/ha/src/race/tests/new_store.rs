@@ -248,6 +248,34 @@ fn race_recovered_store_leaves_the_lock_only_to_a_running_primary() {
 }
 
 #[test]
+fn race_recovered_store_keeps_no_outdated_standby_eligible() {
+    use primacy_config::SynchronousMode::{On, Quorum};
+    let candidate = |name| {
+        World::unlocked(name).with(|w| {
+            w.cluster.leader = Some(crate::tests::world::leader(name));
+            w.lease = World::of("pg1").lease;
+            w.memory.race.has_raced_on_invalid_records = true;
+        })
+    };
+    for mode in [On, Quorum] {
+        for (me, world) in [
+            ("pg1", World::of("pg1")),
+            ("pg2", candidate("pg2")),
+            ("pg3", candidate("pg3")),
+        ] {
+            let step = recovered(world)
+                .with(|w| w.global.synchronous_mode = mode)
+                .step();
+            let Step::Store(StoreStep::WriteSync(sync)) = step else {
+                panic!("{me} in {mode:?}: {step:?}");
+            };
+            assert!(sync.has_leader(me) && !sync.is_recovered, "{me}: {sync:?}");
+            assert!(sync.standbys.is_empty(), "{me}: {sync:?}");
+        }
+    }
+}
+
+#[test]
 fn race_recovered_store_promotes_only_the_candidate_of_a_failover() {
     let alone = |mode| {
         recovered(World::unlocked("pg2")).with(|w| {

@@ -35,6 +35,15 @@ fn race_unmanaged_primary_waits_only_while_that_server_answers() {
 }
 
 #[test]
+fn race_unmanaged_primary_asks_after_a_change_of_the_configuration_that_it_has_missed() {
+    let world = World::unlocked("pg2").silence().with(|w| {
+        let config = w.cluster.config.as_mut().expect("a configuration");
+        config.version.0 += 2;
+    });
+    assert_eq!(world.step(), Step::AskServers(old_primary()));
+}
+
+#[test]
 fn a_server_that_its_agent_has_demoted_is_not_asked() {
     let role = Some(primacy_model::Role::Replica);
     assert!(acquires(
