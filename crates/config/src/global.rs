@@ -389,7 +389,7 @@ impl Reader<'_> {
         let Some(value) = self.dynamic.get(key).filter(|value| !value.is_null()) else {
             return CrossSite::Any;
         };
-        match value.as_str() {
+        match value.as_str().map(str::to_lowercase).as_deref() {
             Some("any") => CrossSite::Any,
             Some("prefer_remote") => CrossSite::PreferRemote,
             Some("remote_only") => CrossSite::RemoteOnly,

@@ -137,7 +137,7 @@ pub(super) static GROUPS: &[Group] = &[
                 "Whether commits wait for a synchronous standby even if none is left. With `false`, the primary then continues without synchronous replication.";
             "synchronous_node_count" Number(1), Is("1"), Live =>
                 "Number of synchronous standbys that must confirm each commit.";
-            "synchronous_cross_site" Unchecked(&Word(&["any", "prefer_remote", "remote_only", "prefer_local", "local_only", "balanced"])), Is("any"), Live =>
+            "synchronous_cross_site" AnyCase(&["any", "prefer_remote", "remote_only", "prefer_local", "local_only", "balanced"]), Is("any"), Live =>
                 "Availability zones from which the leader chooses its synchronous standbys. `local` means the leader's own `site`, and `remote` means any other. With `prefer_remote`, the leader chooses standbys in other zones first, so that the cluster survives the failure of the leader's zone.";
             "maximum_lag_on_syncnode" Bytes(-1), Is("-1"), Live =>
                 "Replication lag above which the leader replaces a synchronous standby with another standby. With 0 or less, this limit is off.";

@@ -545,3 +545,12 @@ fn slots() {
     assert_eq!(warnings.len(), 4);
     assert!(!global.use_slots);
 }
+
+#[test]
+fn the_case_of_synchronous_cross_site_does_not_matter() {
+    for value in ["remote_only", "REMOTE_ONLY", "Remote_Only"] {
+        let global = quietly(json!({"synchronous_cross_site": value}));
+        let expected = primacy_config::CrossSite::RemoteOnly;
+        assert_eq!(global.synchronous_cross_site, expected, "{value}");
+    }
+}
