@@ -125,7 +125,11 @@ impl<'a> Section<'a> {
 
     /// `on true yes 1` and their opposites; absent is false.
     pub(crate) fn bool(&self, key: &str) -> Result<bool, ConfigError> {
-        Ok(self.parsed(key, "true or false", parse_bool)? == Some(true))
+        Ok(self.optional_bool(key)? == Some(true))
+    }
+
+    pub(crate) fn optional_bool(&self, key: &str) -> Result<Option<bool>, ConfigError> {
+        self.parsed(key, "true or false", parse_bool)
     }
 
     /// Python's truth: the text `false` is true.

@@ -4,7 +4,7 @@ use std::time::Duration;
 use super::{ConsulSection, KubernetesSection, ZookeeperSection};
 use crate::section::Section;
 use crate::tree::empty;
-use crate::{ConfigError, HostPort, Map, Secret};
+use crate::{ConfigError, HostPort, Map, Secret, Warning};
 
 /// The configured store. If several sections exist, the first in the order of the variants is used.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,6 +44,38 @@ pub struct EtcdSection {
     pub cert: Option<String>,
     /// Private key of the client certificate.
     pub key: Option<String>,
+    pub verification: EtcdVerification,
+}
+
+/// The parts of an etcd server's certificate that are verified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EtcdVerification {
+    /// The chain and the host name.
+    Full,
+    /// `hostname_checks_common_name: true`.
+    FullWithCommonName,
+    /// `verify_hostname: false`.
+    Chain,
+    /// `verify: false`.
+    None,
+}
+
+impl EtcdVerification {
+    fn parse(section: Section<'_>) -> Result<Self, ConfigError> {
+        let is_on = |key| section.or_default(key, Section::optional_bool);
+        Ok(
+            match (
+                is_on("verify")?,
+                is_on("verify_hostname")?,
+                is_on("hostname_checks_common_name")?,
+            ) {
+                (false, _, _) => Self::None,
+                (true, false, _) => Self::Chain,
+                (true, true, true) => Self::FullWithCommonName,
+                (true, true, false) => Self::Full,
+            },
+        )
+    }
 }
 
 /// `raft`, the embedded store.
@@ -137,6 +169,30 @@ impl DcsSection {
         })
     }
 
+    /// Returns a warning if a setting weakens the verification of etcd's certificates.
+    pub(super) fn weak_verification(&self) -> Option<Warning> {
+        let (DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd)) = self else {
+            return None;
+        };
+        let (setting, accepted) = match etcd.verification {
+            EtcdVerification::Full => return None,
+            EtcdVerification::FullWithCommonName => (
+                "hostname_checks_common_name is true",
+                "a certificate that names the server only in its Common Name",
+            ),
+            EtcdVerification::Chain => (
+                "verify_hostname is false",
+                "any certificate of a trusted CA",
+            ),
+            EtcdVerification::None => ("verify is false", "any certificate"),
+        };
+        Some(Warning(format!(
+            "{}.{setting}, so the agent accepts {accepted} from etcd. Remove the setting when each etcd server has a certificate of a \
+             trusted CA with its address as a subjectAltName",
+            self.name()
+        )))
+    }
+
     /// The name of its section.
     pub fn name(&self) -> &'static str {
         match self {
@@ -200,6 +256,7 @@ impl EtcdSection {
             cacert: section.text("cacert")?,
             cert: section.text("cert")?,
             key: section.text("key")?,
+            verification: EtcdVerification::parse(section)?,
         })
     }
 }
@@ -289,9 +346,7 @@ impl RaftSection {
                 .collect::<Result<_, _>>()?,
             password: section.secret("password")?,
             data_dir: PathBuf::from(section.or_default("data_dir", Section::text)?),
-            create: section.or_default("create", |section, key| {
-                section.parsed(key, "true or false", crate::scalar::parse_bool)
-            })?,
+            create: section.or_default("create", Section::optional_bool)?,
             timings: RaftTimings::parse(section)?,
             tls: RaftTls::parse(section)?,
         })

@@ -21,7 +21,7 @@ use serde_json::Value;
 pub use bootstrap::Bootstrap;
 pub use consul::{ConsulSection, ServiceSettings};
 pub use dcs::STORES;
-pub use dcs::{DcsSection, EtcdSection, RaftSection, RaftTimings, RaftTls};
+pub use dcs::{DcsSection, EtcdSection, EtcdVerification, RaftSection, RaftTimings, RaftTls};
 pub use fencing::{Fencing, FencingMode};
 pub use journal::Journal;
 pub use kubernetes::{KubernetesPort, KubernetesSection};
@@ -109,7 +109,7 @@ impl LocalConfig {
             fencing: Fencing::parse(root)?,
             journal: Journal::parse(root)?,
             notify: Notify::parse(root, warnings),
-            dcs: DcsSection::parse(root)?,
+            dcs: DcsSection::parse(root).inspect(|dcs| warnings.extend(dcs.weak_verification()))?,
             citus: root.get("citus").and_then(citus),
         })
     }

@@ -683,6 +683,12 @@ pub(super) static GROUPS: &[Group] = &[
             "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the servers' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
             "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";
+            "verify" Bool, Is("true"), AgentRestart, Env =>
+                "Whether the servers' certificates are verified. With `false`, any certificate is accepted, even if `cacert` is set.";
+            "verify_hostname" Bool, Is("true"), AgentRestart, Env =>
+                "Whether a server's certificate must contain the host name or address that Primacy connects to. With `false`, only the certificate chain is verified.";
+            "hostname_checks_common_name" Bool, Is("false"), AgentRestart, Env =>
+                "Whether the Common Name counts as the host name in a server's certificate that has no DNS name or IP address as a `subjectAltName`.";
             "port" Unchecked(&PORT), Is("2379"), AgentRestart, Env => "Port for the addresses in `host` and `hosts` that do not include one.";
             "use_proxies" Unchecked(&Bool), Is("false"), AgentRestart, Env =>
                 "Whether the addresses in `hosts` are proxies. If they are, the agent does not discover other servers.";

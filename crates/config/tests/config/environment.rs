@@ -132,7 +132,12 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
         "HOST URL PROXY SRV SRV_SUFFIX PROTOCOL CACERT CERT KEY",
     ),
     ("int", "etcd.", "ETCD_", "PORT"),
-    ("bool", "etcd.", "ETCD_", "USE_PROXIES"),
+    (
+        "bool",
+        "etcd.",
+        "ETCD_",
+        "USE_PROXIES VERIFY VERIFY_HOSTNAME HOSTNAME_CHECKS_COMMON_NAME",
+    ),
     ("list", "etcd.", "ETCD_", "HOSTS"),
     (
         "text",
@@ -141,7 +146,12 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
         "HOST URL PROXY SRV SRV_SUFFIX PROTOCOL CACERT CERT KEY",
     ),
     ("int", "etcd3.", "ETCD3_", "PORT"),
-    ("bool", "etcd3.", "ETCD3_", "USE_PROXIES"),
+    (
+        "bool",
+        "etcd3.",
+        "ETCD3_",
+        "USE_PROXIES VERIFY VERIFY_HOSTNAME HOSTNAME_CHECKS_COMMON_NAME",
+    ),
     ("list", "etcd3.", "ETCD3_", "HOSTS"),
     ("list", "zookeeper.", "ZOOKEEPER_", "HOSTS"),
     (

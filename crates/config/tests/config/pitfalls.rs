@@ -342,3 +342,23 @@ fn effective_settings_cause_no_warning() {
     });
     assert_eq!(reported(local, dynamic), Vec::<String>::new());
 }
+
+#[test]
+fn the_weakest_tls_option_of_etcd_applies_and_is_reported() {
+    let mut section =
+        json!({"verify": true, "verify_hostname": true, "hostname_checks_common_name": false});
+    assert_eq!(reported(json!({"etcd3": section}), json!({})), [""; 0]);
+    for (key, value) in [
+        ("hostname_checks_common_name", true),
+        ("verify_hostname", false),
+        ("verify", false),
+    ] {
+        section[key] = value.into();
+        let warnings = reported(json!({"etcd3": section}), json!({}));
+        let expected = format!("etcd3.{key} is {value}, so the agent accepts");
+        assert!(
+            warnings.len() == 1 && warnings[0].starts_with(&expected),
+            "{warnings:?}"
+        );
+    }
+}

@@ -37,6 +37,8 @@ pub struct EtcdConfig {
     pub cert: Option<PathBuf>,
     /// PEM: the client's private key. Defaults to the file `cert`.
     pub key: Option<PathBuf>,
+    /// The parts of a server's certificate that are verified, also at discovered endpoints.
+    pub verify: Verify,
     /// Use only the configured endpoints, not those that etcd's members advertise.
     pub use_proxies: bool,
 }
@@ -59,7 +61,7 @@ impl EtcdConfig {
         let http = HttpClient::new(ClientOptions {
             connect_timeout: CONNECT_TIMEOUT,
             keep_alive: Some(KEEP_ALIVE),
-            tls: TlsClientOptions::of_files(self.cacert, self.cert, self.key, Verify::Full),
+            tls: TlsClientOptions::of_files(self.cacert, self.cert, self.key, self.verify),
             ..ClientOptions::default()
         });
         Ok(Arc::new(Pool {

@@ -1,6 +1,7 @@
 //! Converts the `etcd` and `etcd3` sections of the configuration.
 
-use primacy_config::local::EtcdSection;
+use primacy_config::local::{EtcdSection, EtcdVerification};
+use primacy_net::Verify;
 
 use super::{Discovery, EtcdConfig};
 use crate::Credentials;
@@ -21,6 +22,12 @@ impl From<&EtcdSection> for EtcdConfig {
             cacert: section.cacert.as_ref().map(Into::into),
             cert: section.cert.as_ref().map(Into::into),
             key: section.key.as_ref().map(Into::into),
+            verify: match section.verification {
+                EtcdVerification::Full => Verify::Full,
+                EtcdVerification::FullWithCommonName => Verify::FullWithCommonName,
+                EtcdVerification::Chain => Verify::Chain,
+                EtcdVerification::None => Verify::None,
+            },
             use_proxies: section.use_proxies,
         }
     }

@@ -228,6 +228,33 @@ async fn certificates_and_passwords() {
         assert!(error.to_string().contains(says), "{error}");
     }
 
+    // The certificate does not name `localhost`, and the system does not know its CA.
+    let file = |name: &str| scratch.path().join(name);
+    for (cacert, option, is_accepted) in [
+        (Some(file("ca.pem")), "verify_hostname", true),
+        (None, "verify_hostname", false),
+        (None, "verify", true),
+    ] {
+        let tree = json!({"etcd3": {
+            "url": url.replace("127.0.0.1", "localhost"),
+            "cacert": cacert,
+            "cert": file("client.pem"),
+            "key": file("client-key.pem"),
+            option: false,
+        }});
+        let section = primacy_config::DcsSection::parse(tree.as_object().unwrap());
+        let Ok(primacy_config::DcsSection::Etcd3(section)) = section else {
+            panic!("{section:?}");
+        };
+        let store = Etcd3::new(EtcdConfig::from(&section)).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(if is_accepted { 30 } else { 3 });
+        assert_eq!(
+            store.read("/", deadline).await.is_ok(),
+            is_accepted,
+            "{tree}"
+        );
+    }
+
     // Credentials are harmless while authentication is disabled, and work once it is enabled.
     let user = |name: &str, password: &str| {
         let credentials = Some(credentials(name, password));

@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::names::matches_common_name;
 use super::pem::Passphrase;
 use super::verify::{
     Trusted, own_certificate, refused, tls12_signature, tls13_signature, verify_name,
@@ -61,6 +62,8 @@ pub enum Verify {
     /// Verify the chain and the host name.
     #[default]
     Full,
+    /// Like `Full`, but the Common Name counts in a certificate without an alternative host name or address.
+    FullWithCommonName,
 }
 
 impl TlsClientOptions {
@@ -93,7 +96,9 @@ impl TlsClientOptions {
     /// The files and directories that are read.
     pub(crate) fn files(&self) -> Vec<&Path> {
         let mut files = Vec::new();
-        if let (Roots::File(path), Verify::Chain | Verify::Full) = (&self.roots, self.verify) {
+        if let Roots::File(path) = &self.roots
+            && self.verify != Verify::None
+        {
             files.push(path.as_path());
         }
         if let Some(certificate) = &self.certificate {
@@ -228,7 +233,7 @@ pub(crate) fn refused_by_peer(error: &(dyn Error + 'static)) -> Option<String> {
 pub(super) struct ServerChecks {
     /// `None` accepts any certificate.
     pub(super) chain: Option<(Arc<WebPkiServerVerifier>, Trusted)>,
-    pub(super) with_name: bool,
+    pub(super) verify: Verify,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -237,7 +242,7 @@ impl ServerChecks {
         let algorithms = provider.signature_verification_algorithms;
         let chain = match options.verify {
             Verify::None => None,
-            Verify::Chain | Verify::Full => {
+            Verify::Chain | Verify::Full | Verify::FullWithCommonName => {
                 let trusted = roots(&options.roots)?;
                 let anchors = Arc::clone(&trusted.anchors);
                 let built = WebPkiServerVerifier::builder_with_provider(anchors, provider).build();
@@ -247,7 +252,7 @@ impl ServerChecks {
         };
         Ok(ServerChecks {
             chain,
-            with_name: options.verify == Verify::Full,
+            verify: options.verify,
             algorithms,
         })
     }
@@ -265,18 +270,31 @@ impl ServerCertVerifier for ServerChecks {
         let Some((verifier, trusted)) = &self.chain else {
             return Ok(ServerCertVerified::assertion());
         };
-        match verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp, now) {
-            // The library checks the name last, so the chain is valid.
-            Err(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.with_name => {}
-            Err(error) => {
-                trusted.reconsider(error, end_entity, now, &self.algorithms)?;
-                if self.with_name {
-                    verify_name(end_entity, server_name)?;
+        let name =
+            match verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp, now) {
+                // The library checks the name last, so the chain is valid.
+                Err(
+                    error @ rustls::Error::InvalidCertificate(
+                        CertificateError::NotValidForName
+                        | CertificateError::NotValidForNameContext { .. },
+                    ),
+                ) => Err(error),
+                Err(error) => {
+                    trusted.reconsider(error, end_entity, now, &self.algorithms)?;
+                    verify_name(end_entity, server_name)
                 }
-            }
-            Ok(_) => {}
+                Ok(_) => Ok(()),
+            };
+        match self.verify {
+            Verify::None | Verify::Chain => {}
+            Verify::FullWithCommonName
+                if matches_common_name(
+                    &server_name.to_str(),
+                    end_entity,
+                    intermediates,
+                    &trusted.certificates,
+                ) => {}
+            Verify::Full | Verify::FullWithCommonName => name?,
         }
         Ok(ServerCertVerified::assertion())
     }

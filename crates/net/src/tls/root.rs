@@ -53,7 +53,7 @@ impl ServerRoot {
                 );
                 let checks = ServerChecks {
                     chain: Some((verifier.build().ok()?, trusted)),
-                    with_name: false,
+                    verify: super::Verify::Chain,
                     algorithms,
                 };
                 checks

@@ -205,6 +205,52 @@ async fn servers_are_checked_as_far_as_wanted() {
     }
 }
 
+#[tokio::test]
+async fn the_common_name_counts_on_request_and_without_other_names() {
+    let (ours, theirs) = (Authority::new(), Authority::new());
+    let constraint = "nameConstraints=critical,permitted;DNS:example.test";
+    ours.make("limited", &["-addext", constraint]);
+    let (here, leaf) = ("127.0.0.1", "basicConstraints=CA:FALSE");
+    let wanted = Verify::FullWithCommonName;
+    for (name, issuer, extensions, trusting, verify, is_accepted) in [
+        (here, "ca", leaf, &ours, wanted, true),
+        (here, "ca", "", &ours, wanted, true),
+        (
+            "other",
+            "ca",
+            "subjectAltName=IP:127.0.0.1",
+            &ours,
+            wanted,
+            true,
+        ),
+        (here, "ca", leaf, &ours, Verify::Full, false),
+        (here, "ca", leaf, &theirs, wanted, false),
+        (here, "limited", leaf, &ours, wanted, false),
+        (here, "ca", "subjectAltName=DNS:other", &ours, wanted, false),
+        (
+            here,
+            "ca",
+            "subjectAltName=IP:127.0.0.2",
+            &ours,
+            wanted,
+            false,
+        ),
+        ("other", "ca", leaf, &ours, wanted, false),
+        ("*.0.0.1", "ca", leaf, &ours, wanted, false),
+    ] {
+        ours.answer(name, issuer, 2, extensions);
+        let server = start(TlsServer::new(&options(&ours, name)).unwrap()).await;
+        let root = trusting.path(&format!("{issuer}.pem"));
+        let answer = ask(
+            TlsClientOptions::of_files(Some(root), None, None, verify),
+            server,
+        )
+        .await;
+        let case = format!("{name} {issuer} {extensions} {verify:?}: {answer:?}");
+        assert_eq!(answer.is_ok(), is_accepted, "{case}");
+    }
+}
+
 /// The directory holds keys as well.
 #[tokio::test]
 async fn authorities_of_a_directory() {
