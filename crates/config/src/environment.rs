@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::local::STORES;
 use crate::scalar::{parse_bool, parse_int, parse_real};
 use crate::settings::{self, Entry, Kind, Setting, Variable};
+use crate::tree::object;
 use crate::{Map, Warning, yaml};
 
 /// The configuration from `PATRONI_*` environment variables.
@@ -55,6 +56,9 @@ pub fn from_environment(variables: impl IntoIterator<Item = (String, String)>) -
 
 const PREFIX: &str = "PATRONI_";
 
+/// The settings with which a member logs in to etcd.
+const LOGIN: [&str; 2] = ["username", "password"];
+
 /// The format of a variable's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
@@ -92,10 +96,11 @@ impl Shape {
     }
 }
 
-/// Whether `PATRONI_NAME_SUFFIX` sets `name.suffix` for any name, as it does for the suffixes of most stores.
+/// Whether `PATRONI_NAME_SUFFIX` sets `name.suffix` for any name, as it does for the suffixes of most stores. A login is excluded,
+/// because scripts need variables such as `PATRONI_ADMIN_PASSWORD`.
 fn is_of_any_section(entry: &Entry) -> bool {
     let is_store = STORES.contains(&entry.section) && entry.section != "raft";
-    is_store || entry.section == "citus"
+    is_store && !LOGIN.contains(&entry.setting.name) || entry.section == "citus"
 }
 
 /// Old names and what they became; the new one wins.
@@ -118,6 +123,18 @@ const MISNAMED: [(&str, &str); 2] = [
 ];
 
 impl Environment {
+    /// Returns the settings that apply beside this file. A login alone adds no store, which could take precedence over the configured one.
+    pub(crate) fn beside(&self, file: &Map) -> Map {
+        let mut tree = self.tree.clone();
+        for store in STORES.into_iter().filter(|it| !file.contains_key(*it)) {
+            let mut keys = object(&self.tree, store).keys();
+            if store != "raft" && keys.all(|key| LOGIN.contains(&key.as_str())) {
+                tree.shift_remove(store);
+            }
+        }
+        tree
+    }
+
     /// Removes a variable and records it as consumed.
     fn take(&mut self, variables: &mut BTreeMap<String, String>, name: &str) -> Option<String> {
         let value = variables.remove(name)?;
@@ -134,7 +151,7 @@ impl Environment {
             let known = settings::all().find(|entry| {
                 is_of_any_section(entry)
                     && entry.setting.name.to_ascii_uppercase() == suffix
-                    && matches!(entry.setting.variable, Variable::Env | Variable::EnvAsText)
+                    && entry.variable.is_some()
                     && (section != "CITUS" || entry.section == "citus")
             });
             let Some(known) = known.filter(|_| !section.is_empty()) else {
@@ -152,26 +169,6 @@ impl Environment {
             if let Some(value) = value {
                 let key = format!("{}.{}", section.to_lowercase(), known.setting.name);
                 settings::put(&mut self.tree, &key, Some(value));
-            }
-        }
-        // These variables apply only if another variable of their section is set.
-        let configured: Vec<String> = self.tree.keys().cloned().collect();
-        for entry in settings::all().filter(|it| it.setting.variable == Variable::EnvBesideOthers) {
-            let Some(name) = &entry.variable else {
-                continue;
-            };
-            let Some(text) = self.take(variables, name).filter(|text| !text.is_empty()) else {
-                continue;
-            };
-            let section = entry.section;
-            if configured.iter().any(|known| known == section) {
-                settings::put(&mut self.tree, &entry.key, Some(Value::String(text)));
-            } else {
-                self.warnings.push(Warning(format!(
-                    "The environment variable {PREFIX}{name} has no effect: it is read only where another \
-                     variable of the section {section} is set, such as PATRONI_{}_HOSTS",
-                    section.to_uppercase()
-                )));
             }
         }
     }

@@ -17,7 +17,8 @@ use crate::{ConfigError, Environment, Map, yaml};
 pub fn load(path: Option<&Path>, environment: &Environment) -> Result<Value, ConfigError> {
     if let Some(path) = path.filter(|path| path.exists()) {
         let mut tree = read(path)?;
-        patch(&mut tree, &environment.tree);
+        let variables = environment.beside(&tree);
+        patch(&mut tree, &variables);
         return Ok(Value::Object(tree));
     }
     if let Some(text) = &environment.configuration {
@@ -28,10 +29,10 @@ pub fn load(path: Option<&Path>, environment: &Environment) -> Result<Value, Con
             document if truthy(&document) => Err(ConfigError::NotAMapping(PathBuf::from(
                 "PATRONI_CONFIGURATION",
             ))),
-            _ => Ok(Value::Object(environment.tree.clone())),
+            _ => Ok(Value::Object(environment.beside(&Map::new()))),
         };
     }
-    Ok(Value::Object(environment.tree.clone()))
+    Ok(Value::Object(environment.beside(&Map::new())))
 }
 
 /// Reads a file, or merges the `.yml` and `.yaml` files directly inside a directory in name order. Later files take precedence.

@@ -90,8 +90,6 @@ pub(crate) enum Variable {
     Env,
     /// The value stays text, whatever the type of the setting.
     EnvAsText,
-    /// The variable applies only if another variable of its section is set.
-    EnvBesideOthers,
 }
 
 /// A setting in one of its sections.

@@ -12,7 +12,7 @@ use super::Origin::{Patroni, Primacy};
 use super::TakesEffect::{
     AgentRestart, ConsoleRestart, Live, Never, PostgresqlRestart, RouterRestart,
 };
-use super::Variable::{self, Env, EnvAsText, EnvBesideOthers};
+use super::Variable::{self, Env, EnvAsText};
 use super::{Group, Setting};
 
 /// One row: name, type, default, when it takes effect, whether there is an environment variable, and the description.
@@ -678,8 +678,8 @@ pub(super) static GROUPS: &[Group] = &[
             "url" Text, OneOf, AgentRestart, Env => "URL of one etcd server. It may contain a user name and a password.";
             "proxy" Text, OneOf, AgentRestart, Env => "URL of an etcd proxy. The agent then does not discover other servers.";
             "protocol" Text, Is("http"), AgentRestart, Env => "`http` or `https`.";
-            "username" Text, Unset, Live, EnvBesideOthers => "User name with which the agent logs in to etcd.";
-            "password" Text, Unset, Live, EnvBesideOthers => "Password of this user.";
+            "username" Text, Unset, Live, Env => "User name with which the agent logs in to etcd.";
+            "password" Text, Unset, Live, Env => "Password of this user.";
             "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the servers' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
             "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";

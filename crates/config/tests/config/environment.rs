@@ -256,14 +256,14 @@ fn every_variable_has_its_place_and_shape() {
 }
 
 #[test]
-fn some_are_read_only_beside_others_or_under_another_name() {
+fn some_have_other_names_or_forms() {
     for (variables, expected, warnings) in [
-        (&[("ETCD3_USERNAME", "u")][..], json!({}), 1),
         (
-            &[("ETCD_PASSWORD", "p"), ("ETCD3_HOST", "h")],
-            json!({"etcd3": {"host": "h"}}),
-            1,
+            &[("ETCD3_USERNAME", "u")][..],
+            json!({"etcd3": {"username": "u"}}),
+            0,
         ),
+        (&[("ADMIN_PASSWORD", "p")], json!({}), 0),
         (
             &[
                 ("ETCD3_HOST", "h"),
@@ -323,4 +323,23 @@ fn some_are_read_only_beside_others_or_under_another_name() {
         assert_eq!(Value::Object(environment.tree), expected, "{variables:?}");
         assert_eq!(environment.warnings.len(), warnings, "{variables:?}");
     }
+}
+
+#[test]
+fn a_login_applies_to_the_etcd_of_the_file_and_selects_no_other_store() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("patroni.yml");
+    std::fs::write(&file, "etcd3: {host: h}").unwrap();
+    let environment = read(&[
+        ("ETCD3_USERNAME", "u"),
+        ("ETCD3_PASSWORD", "p"),
+        ("ETCD_USERNAME", "other"),
+    ]);
+    let tree = primacy_config::layers::load(Some(&file), &environment).unwrap();
+    let dcs = primacy_config::ClientConfig::from_local(&tree).unwrap().dcs;
+    let primacy_config::DcsSection::Etcd3(etcd) = dcs else {
+        panic!("{dcs:?}");
+    };
+    assert_eq!(etcd.username.as_deref(), Some("u"));
+    assert_eq!(etcd.password.unwrap().expose(), "p");
 }
