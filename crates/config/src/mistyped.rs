@@ -4,6 +4,7 @@ use primacy_model::ProblemKind;
 use primacy_model::link::SWITCH_KEY;
 use serde_json::Value;
 
+use crate::local::STORES;
 use crate::parameters::values::parameter_names;
 use crate::scalar::{parse_bool, parse_int, parse_real, python_repr, truthy};
 use crate::settings::{self, Layer};
@@ -13,6 +14,8 @@ use crate::{Map, Warning};
 const PARAMETERS: &str = "postgresql.parameters";
 /// Prefix of keys that operators and their tools keep in the configuration for themselves.
 const OWN_PREFIX: &str = "x-";
+/// Keys of old configuration files that still apply, but have no row in the table.
+const LEGACY_KEYS: [&str; 3] = ["restapi.auth", "ctl.auth", "zookeeper.exhibitor"];
 /// Maximum number of unknown keys that are reported for one section. Each is compared with about 500 names.
 pub(crate) const MAX_UNKNOWN_KEYS: usize = 20;
 
@@ -66,7 +69,8 @@ pub(crate) fn of_cluster(tree: &Map, misplaced: &[&str], warnings: &mut Vec<Warn
     }
 }
 
-/// Warns about the keys in a section of a member's file that resemble a setting. Other unknown keys may belong to templates and tools.
+/// Warns about the unknown keys in a section of a member's file. Where templates and tools keep keys of their own, it warns only about
+/// those that resemble a setting.
 pub(crate) fn of_member(section: &str, map: &Map, warnings: &mut Vec<Warning>) {
     let known = settings::keys_of(section).into_iter().map(|(key, _)| key);
     let known: Vec<&str> = known.collect();
@@ -85,8 +89,19 @@ pub(crate) fn of_member(section: &str, map: &Map, warnings: &mut Vec<Warning>) {
         {
             let hint = format!(". Did you mean {}?", path(section, meant));
             warnings.push(no_such_setting(&name, &hint));
+        } else if has_only_settings(section)
+            && !value.is_null()
+            && !key.starts_with(OWN_PREFIX)
+            && !LEGACY_KEYS.contains(&name.as_str())
+        {
+            warnings.push(no_such_setting(&name, ""));
         }
     }
+}
+
+/// Returns whether each key of a section is meant as a setting, for example as one that a newer Patroni has added.
+fn has_only_settings(section: &str) -> bool {
+    STORES.contains(&section) || ["restapi", "ctl", "log", "watchdog"].contains(&section)
 }
 
 /// Returns the names in all lists of methods that create a replica.

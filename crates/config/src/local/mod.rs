@@ -115,8 +115,31 @@ impl LocalConfig {
     }
 }
 
+/// Returns the prefix of the cluster's keys.
+///
+/// Without the top-level setting, Patroni takes `namespace` from the store's section, and releases before 0.8.0 ignore it there. The
+/// other members may therefore use either prefix, and the wrong choice would create a second primary.
 pub(crate) fn namespace(root: Section<'_>) -> Result<String, ConfigError> {
-    root.or_default("namespace", Section::text)
+    let namespace = root.or_default("namespace", Section::text)?;
+    // Kubernetes has a setting of this name.
+    let store = STORES.into_iter().find(|it| root.map().contains_key(*it));
+    let store = store.filter(|it| *it != "kubernetes");
+    if let (None, Some(store)) = (root.text("namespace")?, store) {
+        let section = Section::or_empty(store, root.map(), store)?;
+        if section.get("namespace").is_some() {
+            let own = section.text("namespace")?.unwrap_or_default();
+            if dcs_path(&own, "") != dcs_path(&namespace, "") {
+                let hint = format!(
+                    "With {store}.namespace alone, this member could use other keys in the DCS than the other members, and become a \
+                     second primary. Set namespace at the top level: to '{}/' if Patroni has created the cluster with this \
+                     configuration, and to '/{namespace}/' if Primacy has",
+                    dcs_path(&own, "")
+                );
+                return Err(ConfigError::missing("namespace", hint));
+            }
+        }
+    }
+    Ok(namespace)
 }
 
 /// Parses the tags and warns about conflicting ones.

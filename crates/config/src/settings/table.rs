@@ -52,7 +52,7 @@ pub(super) static GROUPS: &[Group] = &[
             "thread_stack_size" StackSize, Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
                 "Accepted for compatibility with Patroni.";
             "namespace" Unchecked(&Text), Is("service"), AgentRestart, Env =>
-                "Prefix of the cluster's keys in the DCS, which are stored under `/NAMESPACE/SCOPE/`. If you set it, it also overrides `kubernetes.namespace`.";
+                "Prefix of the cluster's keys in the DCS, which are stored under `/NAMESPACE/SCOPE/`. If you set it, it also overrides `kubernetes.namespace`. If only the section of another DCS has a `namespace`, agents and commands refuse to start until you set this one.";
         },
     },
     Group {
@@ -440,7 +440,7 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("restapi", "RESTAPI_")],
         settings: settings! {
-            "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("a slow client does not delay others") =>
+            "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("a slow client does not delay others"), Env =>
                 "Accepted for compatibility with Patroni.";
             "listen" Listen, Required, Live, Env =>
                 "Address and port on which the REST API listens, such as `0.0.0.0:8008`.";
@@ -462,9 +462,9 @@ pub(super) static GROUPS: &[Group] = &[
                 "Whether the members of the cluster may send requests that change something, in addition to the hosts in `allowlist`.";
             "http_extra_headers" Map, Unset, Live, Env => "HTTP headers that the agent adds to all responses.";
             "https_extra_headers" Map, Unset, Live, Env => "HTTP headers that the agent adds to responses over HTTPS.";
-            "handshake_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
+            "handshake_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others"), Env =>
                 "Accepted for compatibility with Patroni.";
-            "request_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others") =>
+            "request_timeout" Unchecked(&Seconds(1)), Unset, Never("a slow client does not delay others"), Env =>
                 "Accepted for compatibility with Patroni.";
             "request_queue_size" IntegerIn(0, 4096), Is("128"), AgentRestart, Env =>
                 "Number of connections that may wait to be accepted. The default is higher than Patroni's 5, because load balancers send their health checks in bursts.";

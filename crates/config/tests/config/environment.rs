@@ -295,7 +295,11 @@ fn some_have_other_names_or_forms() {
             json!({"consul": {"scheme": "https"}}),
             0,
         ),
-        (&[("RESTAPI_THREAD_POOL_SIZE", "9")], json!({}), 0),
+        (
+            &[("RESTAPI_THREAD_POOL_SIZE", "9")],
+            json!({"restapi": {"thread_pool_size": 9}}),
+            0,
+        ),
         (&[("CITUS_HOST", "h")], json!({}), 0),
         (&[("FOO_PORT", "5")], json!({"foo": {"port": 5}}), 0),
         (

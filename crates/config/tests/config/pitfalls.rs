@@ -362,3 +362,39 @@ fn the_weakest_tls_option_of_etcd_applies_and_is_reported() {
         );
     }
 }
+
+#[test]
+fn unknown_keys_are_reported_where_only_settings_belong() {
+    let local = json!({
+        "etcd3": {"newer_option": true, "x-own": 1},
+        "restapi": {"auth": "a:b", "newer_option": 1},
+        "template": {"newer_option": 1},
+    });
+    let mut warnings = reported(local, json!({}));
+    warnings.sort();
+    let expected = [
+        "etcd3.newer_option has no effect: there is no such setting",
+        "restapi.newer_option has no effect: there is no such setting",
+    ];
+    assert_eq!(warnings, expected);
+}
+
+#[test]
+fn a_namespace_in_the_section_of_a_store_must_be_confirmed() {
+    for (top, own, expected) in [
+        (None, "/db/", None),
+        (None, "", None),
+        (None, "/service/", Some("service")),
+        (Some("db"), "db", Some("db")),
+        (Some("service"), "db", Some("service")),
+    ] {
+        let tree = json!({"namespace": top, "etcd3": {"host": "h", "namespace": own}});
+        match primacy_config::ClientConfig::from_local(&tree) {
+            Ok(config) => assert_eq!(Some(config.namespace.as_str()), expected, "{tree}"),
+            Err(error) => assert!(
+                expected.is_none() && error.to_string().contains("etcd3.namespace"),
+                "{tree}: {error}"
+            ),
+        }
+    }
+}
