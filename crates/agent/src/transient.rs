@@ -17,7 +17,8 @@ pub(crate) fn follow(machine: &Machine, server: &Server, steps: &FailingSteps) {
     let wanted = TransientSettings {
         withholds_archive: memory.follow.archive_hold.is_some() || memory.upgrade.withholds_archive,
         is_unverified: memory.divergence.withholds_archive(),
-        standby_slots: memory.slots.standby_slots.clone(),
+        standby_slots: memory.slots.standby_slots.names.clone(),
+        enforces_standby_slots: memory.slots.standby_slots.is_enforced,
     };
     if !server.set_transient_settings(wanted) {
         return;

@@ -77,6 +77,8 @@ pub struct GlobalConfig {
     pub standby_cluster: Option<StandbyCluster>,
     pub links: Links,
     pub use_slots: bool,
+    /// Whether the leader sets `synchronized_standby_slots`. `None`: it sets a default, which the operator's value overrides.
+    pub manage_synchronized_standby_slots: Option<bool>,
     /// Slots to keep through failovers, by name.
     pub permanent_slots: IndexMap<String, PermanentSlot>,
     /// Slots to leave alone.
@@ -178,6 +180,13 @@ pub struct SlotMatcher {
 }
 
 impl GlobalConfig {
+    /// Returns whether the leader's value of `synchronized_standby_slots` overrides the operator's.
+    pub fn enforces_standby_slots(&self) -> bool {
+        self.manage_synchronized_standby_slots == Some(true)
+            && self.synchronous_mode != SynchronousMode::Off
+            && self.use_slots
+    }
+
     /// Returns the entries of `standby_cluster.host`.
     pub fn upstream_hosts(&self) -> impl Iterator<Item = &str> {
         let list = self.standby_cluster.iter().flat_map(|it| &it.host);
@@ -294,6 +303,8 @@ impl GlobalConfig {
                 None => true,
                 Some(value) => parse_bool(value).unwrap_or(false),
             },
+            manage_synchronized_standby_slots: read
+                .optional_bool("manage_synchronized_standby_slots"),
             permanent_slots,
             ignore_slots,
         };
@@ -358,6 +369,11 @@ impl Reader<'_> {
 
     fn bool(&mut self, key: &str) -> bool {
         self.switch(key, "a boolean")
+    }
+
+    fn optional_bool(&mut self, key: &str) -> Option<bool> {
+        let is_set = self.dynamic.get(key).is_some_and(|it| !it.is_null());
+        is_set.then(|| self.bool(key))
     }
 
     /// Reads a boolean. An unreadable value means off, as in Patroni.

@@ -100,6 +100,20 @@ async fn consumers_of_failover_slots_wait_for_the_standbys_in_sync() -> Result<(
         .send("PATCH", "/config", &config)
         .await?;
     wait_for(&cluster, leader, show, "").await?;
+
+    let manage = async |value: bool, own: Option<&str>, expected: &str| {
+        let config = json!({
+            "manage_synchronized_standby_slots": value,
+            "postgresql": {"parameters": {"synchronized_standby_slots": own}},
+        });
+        cluster.agents[leader]
+            .send("PATCH", "/config", &config)
+            .await?;
+        wait_for(&cluster, leader, show, expected).await
+    };
+    manage(true, Some(""), &kept).await?;
+    manage(false, Some(&lost), &lost).await?;
+    manage(false, None, "").await?;
     cluster.pass();
     Ok(())
 }

@@ -73,8 +73,6 @@ pub(super) static GROUPS: &[Group] = &[
                 "Whether a replica must be on the cluster's newest timeline to be eligible for promotion.";
             "failsafe_mode" Unchecked(&Bool), Unset, Live =>
                 "Whether the primary keeps running while it cannot reach the DCS. With `true`, it continues for as long as all other members respond to it. If the setting is absent, it continues under the same condition for about a minute, provided that no member runs Patroni. With `false`, it is demoted before its lease expires.";
-            "manage_synchronized_standby_slots" Unchecked(&Bool), Unset, Never("the leader always sets a default for that parameter") =>
-                "Accepted for compatibility with Patroni. The leader manages PostgreSQL's `synchronized_standby_slots` unless you set that parameter yourself.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Whether the cluster is in maintenance mode. In this mode, the agents monitor PostgreSQL, but do not start, stop, or promote it automatically. Change the setting with `primacy pause` and `primacy resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>
@@ -151,6 +149,8 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "postgresql.use_slots" Bool, Is("true"), Live =>
                 "Whether standbys use replication slots to stream WAL.";
+            "manage_synchronized_standby_slots" Bool, Unset, Live =>
+                "Whether the leader lists the slots of the synchronous standbys in `synchronized_standby_slots`, so that consumers of failover slots get only changes that survive a failover. This needs PostgreSQL 17 or later, synchronous mode, and `use_slots`. With `true`, the leader's list overrides your own value of the parameter, and stays in maintenance mode. In strict mode, consumers then also wait while there is no synchronous standby. If the setting is absent, the leader sets the list only while a failover slot exists and maintenance mode is off, and your own value overrides it. With `false`, the leader sets nothing.";
             "member_slots_ttl" Duration, Is("30min"), Live =>
                 "Time for which the replication slot of a member that is down is kept. This needs PostgreSQL 11 or later. With 0, the slot is dropped as soon as the member disappears from the DCS.";
             "forgotten_member" Unchecked(&Text), Unset, Live =>

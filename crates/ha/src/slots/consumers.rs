@@ -4,9 +4,11 @@
 //! lacks. It then resumes at a position after the switch point, and misses the new primary's changes before that position.
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, ReplicationSlot, SlotKind, WalStatus, slot_name};
+use primacy_model::{Cluster, ReplicationSlot, STRICT_PLACEHOLDER, SlotKind, WalStatus, slot_name};
 
+use super::logical::FAILOVER_SLOTS;
 use super::shares_slot;
+use super::state::StandbySlots;
 use crate::decision::LogLevel;
 use crate::machine::{Action, Machine};
 use crate::time::Moment;
@@ -23,18 +25,19 @@ impl Machine {
     ///
     /// It lists the standbys in `/sync`, because one of them becomes the next primary. It does not depend on their connections: a
     /// primary that is cut off must not release its consumers. A stopped standby delays them only until it has left `/sync`.
-    fn standby_slots(&self) -> Option<Vec<String>> {
+    fn standby_slots(&self) -> Option<StandbySlots> {
         let wal = self.server.wal.as_ref()?;
         let global = &self.global;
-        // In a pause, a stopped standby stays in `/sync`.
-        let applies = global.synchronous_mode != SynchronousMode::Off
+        let existing = wal.slots.as_ref()?;
+        let is_enforced = global.enforces_standby_slots() && wal.server_version >= FAILOVER_SLOTS;
+        // In a pause, a stopped standby stays in `/sync`. PostgreSQL holds back only failover slots, which exist from version 17 on.
+        let is_default = global.manage_synchronized_standby_slots.is_none()
+            && global.synchronous_mode != SynchronousMode::Off
             && global.use_slots
             && !global.pause
-            && wal.is_primary();
-        let existing = wal.slots.as_ref()?;
-        // PostgreSQL holds back only failover slots, which exist from version 17 on.
-        if !applies || !existing.iter().any(|slot| slot.failover) {
-            return Some(Vec::new());
+            && existing.iter().any(|slot| slot.failover);
+        if !wal.is_primary() || !(is_enforced || is_default) {
+            return Some(StandbySlots::default());
         }
         let may_lead = |view: &&Cluster| {
             let leader = view.sync.leader.as_ref();
@@ -49,7 +52,12 @@ impl Machine {
         let standbys = view.sync.standbys.iter();
         let standbys = standbys.filter(|name| !shares_slot(view, name));
         let slots = standbys.map(|name| slot_name(name));
-        Some(slots.filter(is_usable).collect())
+        let mut names: Vec<String> = slots.filter(is_usable).collect();
+        if is_enforced && global.synchronous_mode_strict && names.is_empty() {
+            // No slot has this name, so the consumers wait like the commits.
+            names.push(STRICT_PLACEHOLDER.into());
+        }
+        Some(StandbySlots { names, is_enforced })
     }
 
     /// Compares the last observation of a former primary with the end of its timeline. PostgreSQL rarely writes the position of a
@@ -134,9 +142,59 @@ mod tests {
         (machine, now)
     }
 
+    fn alone_in_strict_mode(machine: &mut Machine) {
+        machine.global.synchronous_mode_strict = true;
+        machine.view.as_mut().unwrap().sync.standbys.clear();
+    }
+
+    #[test]
+    fn the_list_is_enforced_on_request() {
+        let rows: [(&str, Change, Option<&str>); 8] = [
+            (
+                "no failover slot",
+                |m| slots(m).truncate(2),
+                Some("pg2,pg3"),
+            ),
+            ("pause", |m| m.global.pause = true, Some("pg2,pg3")),
+            ("no store", |m| m.view = None, Some("pg2,pg3")),
+            (
+                "alone",
+                |m| m.view.as_mut().unwrap().sync.standbys.clear(),
+                Some(""),
+            ),
+            ("strict", alone_in_strict_mode, Some(STRICT_PLACEHOLDER)),
+            ("use_slots", |m| m.global.use_slots = false, None),
+            (
+                "asynchronous",
+                |m| m.global.synchronous_mode = SynchronousMode::Off,
+                None,
+            ),
+            (
+                "PostgreSQL 16",
+                |m| m.server.wal.as_mut().unwrap().server_version = 160_004,
+                None,
+            ),
+        ];
+        for (name, change, expected) in rows {
+            let (mut machine, now) = leader();
+            machine.server.wal.as_mut().unwrap().server_version = 170_000;
+            machine.global.manage_synchronized_standby_slots = Some(true);
+            machine.note_consumers(now, &mut Vec::new());
+            change(&mut machine);
+            machine.note_consumers(now, &mut Vec::new());
+            let found = &machine.memory.slots.standby_slots;
+            assert_eq!(found.is_enforced, expected.is_some(), "{name}");
+            assert_eq!(
+                found.names.join(","),
+                expected.unwrap_or_default(),
+                "{name}"
+            );
+        }
+    }
+
     #[test]
     fn consumers_wait_for_the_standbys_in_sync() {
-        let rows: [(&str, Change, &str); 10] = [
+        let rows: [(&str, Change, &str); 12] = [
             ("not connected", |_| {}, "pg2,pg3"),
             ("no store", |m| m.view = None, "pg2,pg3"),
             (
@@ -155,6 +213,12 @@ mod tests {
             ("use_slots", |m| m.global.use_slots = false, ""),
             ("pause", |m| m.global.pause = true, ""),
             (
+                "turned off",
+                |m| m.global.manage_synchronized_standby_slots = Some(false),
+                "",
+            ),
+            ("strict", alone_in_strict_mode, ""),
+            (
                 "asynchronous",
                 |m| m.global.synchronous_mode = SynchronousMode::Off,
                 "",
@@ -165,7 +229,7 @@ mod tests {
             machine.note_consumers(now, &mut Vec::new());
             change(&mut machine);
             machine.note_consumers(now, &mut Vec::new());
-            let found = machine.memory.slots.standby_slots.join(",");
+            let found = machine.memory.slots.standby_slots.names.join(",");
             assert_eq!(found, expected, "{name}");
         }
     }

@@ -28,7 +28,7 @@ use crate::{bootstrap, follow, operation};
 /// Passes between two searches for the primary's failover slots. Each needs a connection, and the option rarely changes.
 const SEARCH_PASSES: u32 = 6;
 /// The first version of PostgreSQL with failover slots, as `server_version_num`.
-const FAILOVER_SLOTS: u32 = 170_000;
+pub(super) const FAILOVER_SLOTS: u32 = 170_000;
 
 pub(super) fn decide(
     s: &Situation<'_>,

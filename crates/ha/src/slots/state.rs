@@ -39,12 +39,19 @@ pub struct SlotsProgress {
     pub compared_at: Option<Moment>,
     /// `hot_standby_feedback` must be on. [data.repair-files] keeps the files at that value, also after `ALTER SYSTEM`.
     pub hot_standby_feedback: bool,
-    /// The slots for `synchronized_standby_slots`.
-    pub standby_slots: Vec<String>,
+    pub standby_slots: StandbySlots,
     /// The last observation of this server as a primary.
     pub as_primary: Option<PrimaryConsumers>,
     /// Logical slots whose consumers may have read WAL that a failover has removed, and when that was found.
     pub diverged_consumers: Option<(Moment, Vec<String>)>,
+}
+
+/// The agent's value of `synchronized_standby_slots`.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct StandbySlots {
+    pub names: Vec<String>,
+    /// The list overrides the operator's value, even if it is empty. Otherwise it is only a default.
+    pub is_enforced: bool,
 }
 
 /// The logical slots of a primary, with the end of its WAL.

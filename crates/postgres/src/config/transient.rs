@@ -10,6 +10,8 @@ use crate::config::files::{mode_of, write_if_changed};
 use crate::config::recovery::quote;
 use crate::{Error, Server};
 
+const STANDBY_SLOTS: &str = "synchronized_standby_slots";
+
 /// The first major version that reads `restore_command` on a reload.
 const RELOADS_RESTORE_COMMAND: u32 = 14;
 
@@ -36,16 +38,18 @@ pub struct TransientSettings {
     pub is_unverified: bool,
     /// The default of `synchronized_standby_slots`. Must be empty before PostgreSQL 17.
     pub standby_slots: Vec<String>,
+    /// `standby_slots` overrides the operator's value, even if it is empty. Must be false before PostgreSQL 17.
+    pub enforces_standby_slots: bool,
 }
 
 impl TransientSettings {
     /// Returns the lines before all others in the configuration file. A value of the operator takes precedence, in whichever file.
     pub(crate) fn first_lines(&self) -> String {
-        if self.standby_slots.is_empty() {
+        if self.standby_slots.is_empty() || self.enforces_standby_slots {
             return String::new();
         }
         let slots = quote(&self.standby_slots.join(","));
-        format!("synchronized_standby_slots = {slots}\n")
+        format!("{STANDBY_SLOTS} = {slots}\n")
     }
 
     /// Returns the end of the configuration file. Because of its comment, the line is not read as a part of the recovery section.
@@ -63,6 +67,12 @@ impl Server {
     pub fn set_transient_settings(&self, mut wanted: TransientSettings) -> bool {
         let (before, has_failed) = self.memory(|memory| {
             wanted.withholds_archive &= memory.major >= Some(RELOADS_RESTORE_COMMAND);
+            if wanted.enforces_standby_slots {
+                let slots = wanted.standby_slots.join(",");
+                memory.overrides.insert(STANDBY_SLOTS.into(), Some(slots));
+            } else {
+                memory.overrides.shift_remove(STANDBY_SLOTS);
+            }
             (
                 std::mem::replace(&mut memory.transient, wanted.clone()),
                 std::mem::take(&mut memory.transient_has_failed),
