@@ -76,7 +76,7 @@ pub(crate) struct Registrar {
     /// The service that was registered last, and the token that it belongs to.
     registered: Option<(Service, Option<Secret>)>,
     /// Whether the last request has succeeded, and still applies. Consul is still asked whether the service exists. Its tags are not
-    /// compared, because `EnableTagOverride` permits others to change them.
+    /// compared, because Consul's agent undoes changes that others make in the catalog.
     is_current: bool,
     has_failed: bool,
 }

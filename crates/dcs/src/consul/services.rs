@@ -53,7 +53,6 @@ impl Service {
             "Address": self.address,
             "Port": self.port,
             "Tags": self.tags,
-            "EnableTagOverride": true,
             "Check": check,
         })
     }

@@ -328,6 +328,8 @@ async fn services_are_found() {
         let path = "/v1/health/service/my-demo?passing";
         let answer = http::request(port, "GET", path, None, Duration::from_secs(2)).await?;
         let instances = answer.json()?;
+        // Clients find the primary by the tags, so nobody else may change them.
+        assert_ne!(instances[0]["Service"]["EnableTagOverride"], true);
         let tags = |it: &Value| it["Service"]["Tags"][0].as_str().map(str::to_owned);
         anyhow::Ok(
             instances
