@@ -75,6 +75,7 @@ mod procedures;
 mod promotion;
 mod quorum_change;
 mod quorum_loss;
+mod relative_paths;
 mod releases;
 mod reload;
 mod rest;

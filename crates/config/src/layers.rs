@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use crate::scalar::{patch, truthy};
-use crate::{ConfigError, Environment, Map, yaml};
+use crate::{ConfigError, Environment, Map, relative_path, yaml};
 
 /// Loads the local configuration tree. A path that does not exist counts as none; then the document in
 /// `PATRONI_CONFIGURATION` is taken as it is, or else the environment alone. The result may be empty.
@@ -15,6 +15,14 @@ use crate::{ConfigError, Environment, Map, yaml};
 /// # Errors
 /// A file cannot be read, is not YAML or holds no mapping.
 pub fn load(path: Option<&Path>, environment: &Environment) -> Result<Value, ConfigError> {
+    let mut tree = merge(path, environment)?;
+    if let Value::Object(tree) = &mut tree {
+        relative_path::resolve_libpq_files(tree);
+    }
+    Ok(tree)
+}
+
+fn merge(path: Option<&Path>, environment: &Environment) -> Result<Value, ConfigError> {
     if let Some(path) = path.filter(|path| path.exists()) {
         let mut tree = read(path)?;
         let variables = environment.beside(&tree);

@@ -18,6 +18,7 @@ mod guc_map;
 mod invisible;
 mod mistyped;
 mod pitfalls;
+mod relative_path;
 mod router;
 
 mod section;

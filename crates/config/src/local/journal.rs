@@ -1,5 +1,6 @@
 use std::path::PathBuf;
 
+use crate::relative_path::resolve;
 use crate::scalar::parse_int_in;
 use crate::section::Section;
 use crate::tree::empty;
@@ -28,7 +29,7 @@ impl Journal {
     pub(crate) fn parse(root: &Map) -> Result<Journal, ConfigError> {
         let section = Section::or_empty("journal", root, "journal")?;
         Ok(Journal {
-            directory: section.text("directory")?.map(PathBuf::from),
+            directory: section.text("directory")?.map(resolve),
             size: section.or_default("size", size)?,
         })
     }

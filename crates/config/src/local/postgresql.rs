@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use indexmap::IndexMap;
 use primacy_model::{Callbacks, ReplicaMethod, Role, SalvageLimits, ToolOptions};
 
 use super::{salvage, tool_options};
+use crate::relative_path::resolve;
 use crate::scalar::{parse_real, python_str, truthy};
 use crate::section::Section;
 use crate::settings;
@@ -154,10 +155,10 @@ impl Postgresql {
         };
         let data_dir =
             section.required("data_dir", "Set it to the data directory of this server")?;
-        // Remove trailing slashes: the names of marker files are this path plus a suffix.
-        let data_dir: PathBuf = Path::new(&data_dir).components().collect();
+        // The names of marker files are this path plus a suffix, so it must have no trailing slash.
+        let data_dir = resolve(data_dir);
         let path = |key: &str| -> Result<Option<PathBuf>, ConfigError> {
-            Ok(section.text(key)?.map(PathBuf::from))
+            Ok(section.text(key)?.map(resolve))
         };
         let mut create_replica_methods = section.texts("create_replica_methods")?;
         if create_replica_methods.is_none() {
@@ -349,7 +350,7 @@ fn bin_dirs(section: Section<'_>) -> Result<BTreeMap<u32, PathBuf>, ConfigError>
     let entry = |(major, directory): (&String, &serde_json::Value)| {
         let expected = "a major version with a directory, such as 18: /usr/pgsql-18/bin";
         (major.parse().ok())
-            .zip(directory.as_str().map(PathBuf::from))
+            .zip(directory.as_str().map(resolve))
             .ok_or_else(|| section.invalid(&format!("bin_dirs.{major}"), directory, expected))
     };
     entries.iter().map(entry).collect()

@@ -2,6 +2,7 @@ use itertools::Itertools;
 use primacy_model::ToolOptions;
 use serde_json::Value;
 
+use crate::relative_path::resolve;
 use crate::scalar::{python_repr, python_str, truthy};
 
 /// Reads the options of a tool. `tool` is the key of the section: `initdb`, `basebackup`, or `rewind`.
@@ -42,6 +43,10 @@ fn argument(tool: &str, name: &str, value: Option<&str>) -> Result<String, Strin
     match value {
         _ if forbidden(tool).contains(&name) => {
             Err(format!("{name} option for {tool} is not allowed"))
+        }
+        // initdb and pg_basebackup accept only an absolute path.
+        Some(value) if name == "waldir" && !value.is_empty() => {
+            Ok(format!("--{name}={}", resolve(unquoted(value)).display()))
         }
         Some(value) => Ok(format!("--{name}={}", unquoted(value))),
         None => Ok(format!("--{name}")),

@@ -170,10 +170,11 @@ fn each_layer_has_its_say() {
 
 #[test]
 fn a_data_directory_has_a_name_that_others_begin_with() {
+    let relative = std::path::absolute("data").unwrap();
     for (written, expected) in [
         ("/data/", "/data"),
         ("/pg//data/.", "/pg/data"),
-        ("data/", "data"),
+        ("data/", relative.to_str().unwrap()),
     ] {
         let given = local(json!({"postgresql": {"data_dir": written}}));
         let postgresql = build(&given, json!({})).local.postgresql;

@@ -43,6 +43,19 @@ impl LocalMember {
                 "this command needs the file of this host's agent: {error}"
             ))
         })?;
+        // The agent may have another working directory, and the command must not create or replace data in the wrong place.
+        let data_dir = &alone.local.postgresql.data_dir;
+        if tree["postgresql"]["data_dir"]
+            .as_str()
+            .is_some_and(|it| !it.starts_with('/'))
+            && !data_dir.is_dir()
+        {
+            return Err(Failure::refused(format!(
+                "postgresql.data_dir is a relative path, and {} does not exist. Run this command in the agent's working directory, or \
+                 set an absolute path",
+                data_dir.display()
+            )));
+        }
         let mut member = LocalMember {
             config: alone.local,
             remote: context.connect()?,
