@@ -29,12 +29,13 @@ fn item(tool: &str, item: &Value) -> Result<String, String> {
         return argument(tool, name, None);
     }
     if let Value::Object(pair) = item
-        && let (1, Some((name, Value::String(value)))) = (pair.len(), pair.iter().next())
+        && let (1, Some((name, value @ (Value::String(_) | Value::Number(_))))) =
+            (pair.len(), pair.iter().next())
     {
-        return argument(tool, name, Some(value));
+        return argument(tool, name, Some(&python_str(value)));
     }
     Err(format!(
-        "{tool} option {} cannot be used: write it as text, or as one key with a text value",
+        "{tool} option {} cannot be used: write it as text, or as one key with a text or a number as its value",
         python_repr(item)
     ))
 }
@@ -171,7 +172,7 @@ mod tests {
             ),
             (
                 "initdb",
-                json!(["pgdata", {"pwfile": "x"}, {"a": 1}, {"a": "1", "b": "2"}, 5]),
+                json!(["pgdata", {"pwfile": "x"}, {"a": true}, {"a": "1", "b": "2"}, 5]),
                 vec![],
                 5,
             ),
@@ -179,6 +180,18 @@ mod tests {
                 "basebackup",
                 json!([{"label": "'a b'"}, {"waldir": "\"/x y\""}]),
                 vec!["--label=a b", "--waldir=/x y"],
+                0,
+            ),
+            (
+                "initdb",
+                json!([{"wal-segsize": 32}]),
+                vec!["--wal-segsize=32"],
+                0,
+            ),
+            (
+                "basebackup",
+                json!([{"status-interval": 0}]),
+                vec!["--status-interval=0"],
                 0,
             ),
             ("rewind", json!("x"), vec![], 1),
