@@ -38,6 +38,8 @@ pub struct Diagnosis {
     pub majority: Option<Majority>,
     /// When each certificate and each password stops working.
     pub expiries: BTreeMap<String, Timestamp>,
+    /// The end of the certificate that the REST API serves.
+    pub rest_api_expiry: Option<Timestamp>,
 }
 
 impl Diagnosis {

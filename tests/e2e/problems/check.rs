@@ -352,3 +352,22 @@ async fn a_command_that_distrusts_the_agents_gives_no_verdict() -> Result<()> {
     cluster.pass();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_metric_has_the_end_of_the_served_certificate() -> Result<()> {
+    let cluster = members(1).with_certificates().start().await?;
+    wait(&cluster, "the metric", async || {
+        let page = cluster.agents[0]
+            .send("GET", "/metrics", &json!({}))
+            .await?
+            .body;
+        let name = r#"patroni_restapi_certificate_expiry{scope="e2e",name="pg1"} "#;
+        let value = page.lines().find_map(|it| it.strip_prefix(name));
+        let end: i64 = value.context("no such metric")?.parse()?;
+        ensure!(end > jiff::Timestamp::now().as_second(), "{end}");
+        Ok(())
+    })
+    .await?;
+    cluster.pass();
+    Ok(())
+}

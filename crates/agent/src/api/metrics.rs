@@ -325,6 +325,13 @@ impl Page {
                 );
             }
         }
+        if let Some(end) = diagnosis.rest_api_expiry {
+            self.gauge(
+                "patroni_restapi_certificate_expiry",
+                "Epoch seconds at which the certificate of the REST API expires. Absent without HTTPS.",
+                end.as_second(),
+            );
+        }
         let expiries = diagnosis.expiries.iter().map(|(name, end)| {
             let seconds = u64::try_from(end.as_second()).unwrap_or(0);
             (format!("credential=\"{}\"", label(name)), seconds)

@@ -27,6 +27,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum time for a reading. The other problems wait for it, and a certificate that is late keeps its previous dates.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+const REST_API: &str = "restapi.certfile";
 const RENEWAL: &str = "Run `primacy invite | primacy join --renew` for each host";
 
 /// A certificate on which this member depends.
@@ -109,6 +110,12 @@ impl Certificates {
             Some(Problem::new(kind, member, text))
         };
         all.filter_map(finding).collect()
+    }
+
+    /// Returns the end of the certificate that the REST API serves, regardless of its authorities.
+    pub(super) fn end_of_rest_api(&self) -> Option<Timestamp> {
+        let (_, chain) = self.known.iter().find(|(it, _)| it.name == REST_API)?;
+        Some(chain.first()?.end)
     }
 
     /// Returns when each certificate and each password stops working.
@@ -255,7 +262,7 @@ fn uses(
         let client = client(&ctl.certfile, &ctl.keyfile, ctl.keyfile_password.as_ref());
         server(host, api.listen.port, false, client)
     });
-    add("restapi.certfile".into(), own, &authorities);
+    add(REST_API.into(), own, &authorities);
     let of_ctl = file(ctl.certfile.as_ref());
     add("ctl.certfile".into(), of_ctl, &authorities);
 

@@ -363,6 +363,7 @@ impl Monitor {
             candidates: facts.forecast.map(|it| it.candidates()),
             clock_offset: memory.costly.as_ref().and_then(|it| it.clock_offset),
             majority: facts.majority,
+            rest_api_expiry: memory.certificates.end_of_rest_api(),
             expiries: memory.certificates.dates(memory.survey.as_ref()),
         };
         let _ = self
