@@ -100,6 +100,12 @@ pub(crate) fn split_host_port(
     Ok((host, port))
 }
 
+/// Returns whether the text is a port, or several ports with commas between them.
+pub(crate) fn is_port_list(text: &str) -> bool {
+    text.split(',')
+        .all(|it| it.trim().parse::<u16>().is_ok_and(|port| port > 0))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -554,8 +554,7 @@ impl StandbyCluster {
             _ => Vec::new(),
         };
         let port = text("port").filter(|ports| {
-            let port = |text: &str| text.trim().parse::<u16>().is_ok_and(|port| port > 0);
-            let valid = ports.split(',').all(port);
+            let valid = crate::address::is_port_list(ports);
             if !valid {
                 warnings.push(Warning(format!(
                     "standby_cluster.port is '{ports}': expected a port, or one for each host; 5432 is used"

@@ -41,7 +41,7 @@ pub struct ServiceSettings {
 }
 
 impl ConsulSection {
-    pub(super) fn parse(section: Section<'_>) -> Result<ConsulSection, ConfigError> {
+    pub(crate) fn parse(section: Section<'_>) -> Result<ConsulSection, ConfigError> {
         let port = section.count("port")?;
         let default_port = section.or_default("port", Section::count)?;
         let (address, tls) = if let Some(url) = section.text("url")? {

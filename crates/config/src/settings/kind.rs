@@ -6,6 +6,8 @@ use itertools::Itertools;
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     Text,
+    /// Text that is not empty.
+    Name,
     Path,
     /// Words as in a shell.
     Command,
@@ -42,6 +44,8 @@ pub(crate) enum Kind {
     Options,
     /// Ports of a service in Kubernetes.
     Ports,
+    /// A port, or text with ports that are separated by commas.
+    PortList,
     MemberName,
     /// Address and port on which the agent can listen.
     Listen,
@@ -87,7 +91,7 @@ impl fmt::Display for Kind {
             f.write_str(&words)
         };
         match self {
-            Kind::Text | Kind::MemberName => f.write_str("text"),
+            Kind::Text | Kind::Name | Kind::MemberName => f.write_str("text"),
             Kind::Path => f.write_str("path"),
             Kind::Command => f.write_str("command"),
             Kind::Bool | Kind::Flag => f.write_str("true or false"),
@@ -118,6 +122,7 @@ impl fmt::Display for Kind {
             }
             Kind::Options => f.write_str("list of options"),
             Kind::Ports => f.write_str("list of mappings"),
+            Kind::PortList => f.write_str("port, or ports with commas"),
             Kind::Listen | Kind::PublicAddress | Kind::Reachable => f.write_str("address and port"),
             Kind::ListenList => f.write_str("addresses and port"),
             Kind::ReachableList | Kind::AllReachable => f.write_str("list of addresses and ports"),

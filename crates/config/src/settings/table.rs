@@ -3,9 +3,9 @@
 use super::Default::{Is, Like, OneOf, Required, Unset};
 use super::Kind::{
     self, AllReachable, AnyCase, Bool, Bytes, Command, Duration, Either, Flag, Integer, IntegerIn,
-    IpAddress, List, Listen, ListenList, LogFormat, Map, MemberName, Number, OldName, Options,
-    Path, Ports, Positive, PositiveOrZero, PublicAddress, Reachable, ReachableList, Seconds, Size,
-    StackSize, SynchronousMode, Text, Unchecked, WatchdogMode, Word,
+    IpAddress, List, Listen, ListenList, LogFormat, Map, MemberName, Name, Number, OldName,
+    Options, Path, PortList, Ports, Positive, PositiveOrZero, PublicAddress, Reachable,
+    ReachableList, Seconds, Size, StackSize, SynchronousMode, Text, Unchecked, WatchdogMode, Word,
 };
 use super::Layer::{Both, Cluster, Member};
 use super::Origin::{Patroni, Primacy};
@@ -32,7 +32,7 @@ macro_rules! settings {
 }
 
 const TEXTS: Kind = List(&Text);
-const PORT: Kind = IntegerIn(0, 65_535);
+const PORT: Kind = IntegerIn(1, 65_535);
 
 pub(super) static GROUPS: &[Group] = &[
     Group {
@@ -45,7 +45,7 @@ pub(super) static GROUPS: &[Group] = &[
                 "Name of the member, which must be unique in the cluster. It is also the `application_name` of the member's replication connections.";
             "scope" Text, Required, AgentRestart, Env =>
                 "Name of the cluster, which must be the same on all members. It is also PostgreSQL's `cluster_name`.";
-            "site" Unchecked(&Text), Unset, Live, Env =>
+            "site" Name, Unset, Live, Env =>
                 "Availability zone or data center of this host. Set it on a witness too, which is a member of the embedded store that runs no PostgreSQL server.";
             "thread_pool_size" IntegerIn(5, i64::MAX), Unset, Never("Primacy does not use a thread pool"), EnvAsText =>
                 "Accepted for compatibility with Patroni.";
@@ -171,7 +171,7 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "host" Text, OneOf, Live =>
                 "Address of the remote primary from which this standby cluster replicates. Separate several addresses with commas. A cluster is a standby cluster if `host`, `port`, or `restore_command` is set in this section.";
-            "port" PORT, OneOf, Live =>
+            "port" PortList, OneOf, Live =>
                 "Port of the remote primary. With several hosts, you can give one port for each host, separated by commas. If only `host` is set, the port is 5432.";
             "restore_command" Text, OneOf, Live =>
                 "Command with which all members fetch WAL from the archive.";
@@ -741,7 +741,7 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("consul", "CONSUL_")],
         settings: settings! {
-            "host" Reachable, OneOf, AgentRestart, Env => "Address of the Consul agent, which should run on the same host.";
+            "host" Text, OneOf, AgentRestart, Env => "Address of the Consul agent, which should run on the same host. It may include a port, which `port` overrides.";
             "url" Text, OneOf, AgentRestart, Env => "URL of the Consul agent. It can be used instead of `host`, `port`, and `scheme`.";
             "port" PORT, Is("8500"), AgentRestart, Env => "Port of the Consul agent.";
             "scheme" Text, Is("http"), AgentRestart, Env => "`http` or `https`.";

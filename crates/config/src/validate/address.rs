@@ -6,6 +6,8 @@ use super::Options;
 /// Maximum time for a connection attempt: three slow round trips. It is short because an operator is waiting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+pub(super) const MALFORMED: &str = "contains a wrong value";
+
 /// Checks that the address is not in use.
 pub(super) fn listen(text: &str, options: Options) -> Result<(), String> {
     let (host, port) = split(text)?;
@@ -70,7 +72,7 @@ pub(super) fn ipv6(text: &str, _: Options) -> Result<(), String> {
 }
 
 fn split(text: &str) -> Result<(String, u16), String> {
-    crate::address::split_host_port("", text, Some(1)).map_err(|_| "contains a wrong value".into())
+    crate::address::split_host_port("", text, Some(1)).map_err(|_| MALFORMED.into())
 }
 
 fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {

@@ -69,6 +69,15 @@ pub(super) fn check(value: &Value, kind: &Kind, options: Options) -> Vec<Fault> 
             let text = python_str(value);
             wrong(words.iter().any(|word| text.eq_ignore_ascii_case(word)))
         }
+        Kind::Name => text(|name, _| {
+            (!name.is_empty())
+                .then_some(())
+                .ok_or("must not be empty".into())
+        }),
+        Kind::PortList => match value {
+            Value::String(ports) => wrong(crate::address::is_port_list(ports)),
+            _ => check(value, &Kind::IntegerIn(1, 65_535), options),
+        },
         Kind::MemberName => text(files::member_name),
         Kind::Listen => text(address::listen),
         Kind::ListenList => text(address::listen_list),

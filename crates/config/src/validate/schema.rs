@@ -1,12 +1,14 @@
 use serde_json::Value;
 
 use super::files::{self, Binaries};
-use super::{Place, Report};
+use super::{Place, Report, address};
 use crate::Map;
-use crate::local::STORES;
+use crate::local::{ConsulSection, STORES};
 use crate::scalar::python_str;
+use crate::section::Section;
 use crate::settings::{Kind, Layer, Setting, of_section};
 use crate::timing::{self, TimingLimits};
+use crate::tree::object;
 
 /// Checks the whole local configuration. The order of the checks determines the order of the messages.
 pub(super) fn root(report: &mut Report, map: &Map) {
@@ -105,8 +107,34 @@ fn stores(report: &mut Report, root: &Place<'_>) {
             report.missing(store);
         }
     }
+    consul_host(report, object(root.map, "consul"));
     for store in STORES {
         section(report, root, store, false);
+    }
+}
+
+/// Checks that Consul accepts connections at the address that an agent would use. With `url`, an agent ignores `host`.
+fn consul_host(report: &mut Report, consul: &Map) {
+    let Some(Value::String(host)) = consul.get("host").filter(|_| !consul.contains_key("url"))
+    else {
+        return;
+    };
+    // An invalid port has its own message.
+    let mut section = Map::from_iter([("host".to_owned(), host.as_str().into())]);
+    let port = consul
+        .get("port")
+        .filter(|it| matches!(it.as_i64(), Some(1..=65_535)));
+    section.extend(port.map(|it| ("port".to_owned(), it.clone())));
+    let result = match ConsulSection::parse(Section::new("consul", &section)) {
+        Ok(consul) => address::reachable(&consul.address.to_string(), report.options),
+        Err(_) => Err(address::MALFORMED.into()),
+    };
+    if let Err(detail) = result {
+        report.line(
+            "consul.host",
+            host,
+            &format!("didn't pass validation: {detail}"),
+        );
     }
 }
 

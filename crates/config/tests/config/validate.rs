@@ -127,6 +127,22 @@ fn validation_errors_have_the_known_words() {
             ],
         ),
         (json!({"thread_stack_size": 524_288}), vec![]),
+        (
+            json!({"site": ""}),
+            vec!["site  didn't pass validation: must not be empty"],
+        ),
+        (json!({"site": 1}), vec!["site 1 is not a string"]),
+        (
+            json!({"bootstrap": {"dcs": {"synchronous_cross_site": "ANY", "standby_cluster": {"port": "5432, 5433"}}}}),
+            vec![],
+        ),
+        (
+            json!({"bootstrap": {"dcs": {"synchronous_cross_site": "far", "standby_cluster": {"port": 0}}}}),
+            vec![
+                "bootstrap.dcs.standby_cluster.port 0 didn't pass validation: Wrong value",
+                "bootstrap.dcs.synchronous_cross_site far didn't pass validation: Wrong value",
+            ],
+        ),
         // Only libpq 16 and later refuse this, so it is a warning.
         (
             json!({"postgresql": {"authentication": {
@@ -491,4 +507,33 @@ fn a_stopped_member_of_the_embedded_store_is_only_a_warning() {
     );
     assert_eq!(site.lines(changes), [""; 0]);
     assert_eq!(site.lines(with(json!(["a:b"]))).len(), 1);
+}
+
+#[test]
+fn consul_is_probed_where_the_agent_would_connect() {
+    let site = Site::new();
+    let open = site.store.local_addr().unwrap();
+    let closed = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    for (consul, is_valid) in [
+        (json!({"host": open.to_string()}), true),
+        (json!({"host": "127.0.0.1", "port": open.port()}), true),
+        (
+            json!({"host": closed.to_string(), "port": open.port()}),
+            true,
+        ),
+        (
+            json!({"host": closed.to_string(), "url": format!("http://{open}")}),
+            true,
+        ),
+        (
+            json!({"host": open.to_string(), "port": closed.port()}),
+            false,
+        ),
+    ] {
+        let lines = site.lines(json!({"etcd3": null, "consul": consul}));
+        assert_eq!(lines.is_empty(), is_valid, "{consul}: {lines:?}");
+    }
 }
