@@ -26,16 +26,18 @@ impl Enforced {
     /// Returns a value of the cluster-wide configuration as it is used: an integer without a unit becomes a number. Returns
     /// `None` if the value is not accepted.
     pub(crate) fn check(&self, value: &Value) -> Option<Value> {
-        let at_least = |min: i64, unit| {
-            let is_enough = parse_int_in(value, unit).is_some_and(|number| number >= min);
+        let within = |min: i64, max: i64, unit| {
+            let is_within =
+                parse_int_in(value, unit).is_some_and(|number| (min..=max).contains(&number));
             let number = || parse_int_in(value, None).map_or_else(|| value.clone(), Value::from);
-            is_enough.then(number)
+            is_within.then(number)
         };
         let accepted = match settings::find(&self.key())?.kind.value() {
-            Kind::Number(min) => return at_least(*min, None),
+            Kind::Number(min) => return within(*min, i64::MAX, None),
+            Kind::NumberIn(min, max) => return within(*min, *max, None),
             Kind::Size(min) => {
                 let unit = Some("MB");
-                return at_least(parse_int_in(&Value::from(*min), unit)?, unit);
+                return within(parse_int_in(&Value::from(*min), unit)?, i64::MAX, unit);
             }
             Kind::AnyCase(words) => words.contains(&python_str(value).to_lowercase().as_str()),
             Kind::Bool => parse_bool(value).is_some(),

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 use crate::Warning;
-use crate::scalar::{parse_bool, parse_int_in, parse_real_in, python_str};
+use crate::scalar::{BOOLEAN_WORDS, parse_bool, parse_int_in, parse_real_in, python_str};
 
 static ORDINARY: LazyLock<Table> = LazyLock::new(|| Table::parse(include_str!("ordinary.txt")));
 static RECOVERY: LazyLock<Table> = LazyLock::new(|| Table::parse(include_str!("recovery.txt")));
@@ -106,7 +106,11 @@ impl Table {
             Accepts::Text => ("string", true),
             Accepts::Bool => ("bool", parse_bool(value).is_some()),
             Accepts::Enum(words) => ("enum", one_of(words)),
-            Accepts::EnumBool(words) => ("enum", parse_bool(value).is_some() || one_of(words)),
+            // An enumeration accepts only whole words.
+            Accepts::EnumBool(words) => (
+                "enum",
+                one_of(&BOOLEAN_WORDS.map(|(word, _)| word)) || one_of(words),
+            ),
             Accepts::Int(range) => {
                 let number = parse_int_in(value, range.unit).map(|number| number as f64);
                 return range.validate("integer", name, text, number);
@@ -300,6 +304,19 @@ mod tests {
                  invalid value=x",
             ),
             ("fsync", json!(true), 150_018, "kept True"),
+            ("fsync", json!("t"), 150_018, "kept t"),
+            (
+                "huge_pages",
+                json!("of"),
+                150_018,
+                "removed: Removing enum parameter=huge_pages from the config due to the invalid value=of",
+            ),
+            (
+                "compute_query_id",
+                json!("regress"),
+                140_003,
+                "kept regress",
+            ),
             ("wal_level", json!("Logical"), 150_018, "kept Logical"),
             (
                 "synchronous_commit",

@@ -1,15 +1,28 @@
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::text::python_str;
 use super::unit::to_base_unit;
 
-/// Reads a boolean: `on true yes 1`, `off false no 0`, any case, nothing shorter.
+/// The words for a boolean, in lower case.
+pub(crate) const BOOLEAN_WORDS: [(&str, bool); 8] = [
+    ("on", true),
+    ("true", true),
+    ("yes", true),
+    ("1", true),
+    ("off", false),
+    ("false", false),
+    ("no", false),
+    ("0", false),
+];
+
+/// Reads a boolean as PostgreSQL does: `on true yes 1`, `off false no 0`, or the beginning of only one of these words, in any case.
 pub fn parse_bool(value: &Value) -> Option<bool> {
-    match python_str(value).to_lowercase().as_str() {
-        "on" | "true" | "yes" | "1" => Some(true),
-        "off" | "false" | "no" | "0" => Some(false),
-        _ => None,
-    }
+    let text = python_str(value).to_lowercase();
+    let words = BOOLEAN_WORDS
+        .iter()
+        .filter(|(word, _)| word.starts_with(&text));
+    Some(words.exactly_one().ok()?.1)
 }
 
 /// Reads an integer without a unit: decimal, hexadecimal, octal (a leading zero), or a float, which is
@@ -87,6 +100,7 @@ fn integer_prefix(text: &str) -> Option<(i64, &str)> {
     };
     let hex = unsigned
         .strip_prefix("0x")
+        .or(unsigned.strip_prefix("0X"))
         .filter(|digits| split(digits, 16).is_some());
     let (digits, radix) = match hex {
         Some(digits) => (digits, 16),
@@ -128,7 +142,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn booleans_have_no_prefixes() {
+    fn booleans_may_be_unambiguous_prefixes() {
         for (value, expected) in [
             (json!("on"), Some(true)),
             (json!("YES"), Some(true)),
@@ -136,7 +150,10 @@ mod tests {
             (json!(true), Some(true)),
             (json!("Off"), Some(false)),
             (json!(0), Some(false)),
-            (json!("t"), None),
+            (json!("t"), Some(true)),
+            (json!("OF"), Some(false)),
+            (json!("o"), None),
+            (json!(""), None),
             (json!(null), None),
             (json!(1.0), None),
         ] {
@@ -149,6 +166,7 @@ mod tests {
         for (value, unit, expected) in [
             (json!("08"), None, None),
             (json!("0x10"), None, Some(16)),
+            (json!("0X1f"), None, Some(31)),
             (json!("0x"), None, None),
             (json!("0644"), None, Some(420)),
             (json!("1.5"), None, Some(2)),

@@ -3,8 +3,8 @@
 use super::Default::{Is, Like, OneOf, Required, Unset};
 use super::Kind::{
     self, AllReachable, AnyCase, Bool, Bytes, Command, Duration, Either, Flag, Integer, IntegerIn,
-    IpAddress, List, Listen, ListenList, LogFormat, Map, MemberName, Name, Number, OldName,
-    Options, Path, PortList, Ports, Positive, PositiveOrZero, PublicAddress, Reachable,
+    IpAddress, List, Listen, ListenList, LogFormat, Map, MemberName, Name, Number, NumberIn,
+    OldName, Options, Path, PortList, Ports, Positive, PositiveOrZero, PublicAddress, Reachable,
     ReachableList, Seconds, Size, StackSize, SynchronousMode, Text, Unchecked, WatchdogMode, Word,
 };
 use super::Layer::{Both, Cluster, Member};
@@ -32,6 +32,8 @@ macro_rules! settings {
 }
 
 const TEXTS: Kind = List(&Text);
+/// PostgreSQL's limit for numbers of processes, connections, and slots.
+const MAX_BACKENDS: i64 = 262_143;
 const PORT: Kind = IntegerIn(1, 65_535);
 
 pub(super) static GROUPS: &[Group] = &[
@@ -305,16 +307,16 @@ pub(super) static GROUPS: &[Group] = &[
             "wal_level" Unchecked(&AnyCase(&["replica", "logical", "hot_standby"])), Is("hot_standby"), PostgresqlRestart =>
                 "Amount of information that PostgreSQL writes to the WAL. Logical replication needs `logical`. `hot_standby` is the old name of `replica`.";
             "hot_standby" Unchecked(&Word(&["on"])), Is("'on'"), PostgresqlRestart => "Whether standbys accept connections. This parameter is always on.";
-            "max_connections" Unchecked(&Number(25)), Is("100"), PostgresqlRestart =>
+            "max_connections" Unchecked(&NumberIn(25, MAX_BACKENDS)), Is("100"), PostgresqlRestart =>
                 "Maximum number of connections. A standby needs at least the primary's value, so restart the standbys first when you raise it, and the primary first when you lower it. The same applies to `max_wal_senders`, `max_prepared_transactions`, `max_locks_per_transaction`, and `max_worker_processes`.";
-            "max_wal_senders" Unchecked(&Number(3)), Is("10"), PostgresqlRestart => "Maximum number of replication connections.";
+            "max_wal_senders" Unchecked(&NumberIn(3, MAX_BACKENDS)), Is("10"), PostgresqlRestart => "Maximum number of replication connections.";
             "wal_keep_segments" Unchecked(&Number(1)), Is("8"), Live => "Number of WAL segments that are kept for standbys, before PostgreSQL 13.";
             "wal_keep_size" Unchecked(&Size("16MB")), Is("128MB"), Live => "Amount of WAL that is kept for standbys, on PostgreSQL 13 or later.";
-            "max_prepared_transactions" Unchecked(&Number(0)), Is("0"), PostgresqlRestart => "Maximum number of prepared transactions.";
+            "max_prepared_transactions" Unchecked(&NumberIn(0, MAX_BACKENDS)), Is("0"), PostgresqlRestart => "Maximum number of prepared transactions.";
             "max_locks_per_transaction" Unchecked(&Number(32)), Is("64"), PostgresqlRestart => "Size of the lock table, as the average number of locks per transaction. On PostgreSQL 19 or later, the default is 128.";
             "track_commit_timestamp" Unchecked(&Bool), Is("'off'"), PostgresqlRestart => "Whether PostgreSQL records the time of each commit.";
-            "max_replication_slots" Unchecked(&Number(4)), Is("10"), PostgresqlRestart => "Maximum number of replication slots.";
-            "max_worker_processes" Unchecked(&Number(2)), Is("8"), PostgresqlRestart => "Maximum number of background worker processes.";
+            "max_replication_slots" Unchecked(&NumberIn(4, MAX_BACKENDS)), Is("10"), PostgresqlRestart => "Maximum number of replication slots.";
+            "max_worker_processes" Unchecked(&NumberIn(2, MAX_BACKENDS)), Is("8"), PostgresqlRestart => "Maximum number of background worker processes.";
             "wal_log_hints" Unchecked(&Bool), Is("'on'"), PostgresqlRestart =>
                 "Whether PostgreSQL writes changes of hint bits to the WAL. pg_rewind needs either this parameter or data checksums.";
         },

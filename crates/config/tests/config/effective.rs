@@ -525,7 +525,7 @@ fn values_of_the_command_line_that_the_dynamic_configuration_may_have() {
             "hot_standby",
             json!("on"),
             json!({"on": "on", "TRUE": "TRUE", "1": "1"}),
-            json!(["off", false, 0, "t", null]),
+            json!(["off", false, 0, "o", null]),
         ),
         (
             "max_connections",

@@ -398,3 +398,17 @@ fn a_namespace_in_the_section_of_a_store_must_be_confirmed() {
         }
     }
 }
+
+#[test]
+fn too_many_connections_fall_back_to_the_default() {
+    let with = |number| {
+        reported(
+            json!({}),
+            json!({"postgresql": {"parameters": {"max_connections": number}}}),
+        )
+    };
+    assert_eq!(with(262_143), [""; 0]);
+    let expected =
+        "postgresql parameter max_connections=262144 failed validation, defaulting to 100";
+    assert_eq!(with(262_144), [expected]);
+}
