@@ -182,7 +182,7 @@ impl Environment {
             Bool => parse_bool(&as_text).map(Value::from),
             LogFormat if has_log_token(text) => Some(as_text),
             List | LogFormat => {
-                let bare = text.starts_with('-') || text.contains('[');
+                let bare = text.starts_with('-') || has_bracket_outside_quotes(text);
                 let document = if bare {
                     text.to_owned()
                 } else {
@@ -214,6 +214,16 @@ impl Environment {
         }
         value
     }
+}
+
+/// Returns whether the text may be a YAML list in brackets. The bracket in `'[::1]:2379'` is a part of an address.
+fn has_bracket_outside_quotes(text: &str) -> bool {
+    let Some(start) = text.find(['[', '\'', '"']) else {
+        return false;
+    };
+    let (mark, rest) = text[start..].split_at(1);
+    mark == "["
+        || has_bracket_outside_quotes(rest.split_once(mark).map_or(rest, |(_, after)| after))
 }
 
 fn has_log_token(format: &str) -> bool {

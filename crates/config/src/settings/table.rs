@@ -772,7 +772,7 @@ pub(super) static GROUPS: &[Group] = &[
         settings: settings! {
             "hosts" ReachableList, Required, AgentRestart, Env =>
                 "Addresses of the ZooKeeper servers. You can add a path at the end, as in `zk1:2181,zk2:2181/databases`. The path must name an existing node, under which all clusters are then stored.";
-            "use_ssl" Flag, Is("false"), AgentRestart, EnvAsText => "Whether connections to ZooKeeper use TLS. If they do, `hosts` must name the servers' `secureClientPort`.";
+            "use_ssl" Flag, Is("false"), AgentRestart, Env => "Whether connections to ZooKeeper use TLS. If they do, `hosts` must name the servers' `secureClientPort`.";
             "cacert" Path, Unset, AgentRestart, Env => "CA certificate for verifying the servers' certificates.";
             "cert" Path, Unset, AgentRestart, Env => "Client certificate.";
             "key" Path, Unset, AgentRestart, Env => "Private key of the certificate.";
@@ -792,7 +792,7 @@ pub(super) static GROUPS: &[Group] = &[
             "hosts" TEXTS, Required, AgentRestart, Env => "Hosts that run Exhibitor, without ports.";
             "port" PORT, Required, AgentRestart, Env => "Port of Exhibitor.";
             "poll_interval" IntegerIn(1, i64::MAX), Is("300"), AgentRestart => "Maximum age in seconds of the list of ZooKeeper servers that the agent has fetched from Exhibitor.";
-            "use_ssl" Unchecked(&Flag), Is("false"), AgentRestart, EnvAsText => "Whether connections to ZooKeeper use TLS.";
+            "use_ssl" Unchecked(&Flag), Is("false"), AgentRestart, Env => "Whether connections to ZooKeeper use TLS.";
             "cacert" Unchecked(&Path), Unset, AgentRestart, Env => "CA certificate for verifying the ZooKeeper servers' certificates.";
             "cert" Unchecked(&Path), Unset, AgentRestart, Env => "Client certificate for ZooKeeper.";
             "key" Unchecked(&Path), Unset, AgentRestart, Env => "Private key of the certificate.";

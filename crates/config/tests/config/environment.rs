@@ -158,9 +158,9 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
         "text",
         "zookeeper.",
         "ZOOKEEPER_",
-        "USE_SSL CACERT CERT KEY KEY_PASSWORD",
+        "CACERT CERT KEY KEY_PASSWORD",
     ),
-    ("bool", "zookeeper.", "ZOOKEEPER_", "VERIFY"),
+    ("bool", "zookeeper.", "ZOOKEEPER_", "USE_SSL VERIFY"),
     ("dict", "zookeeper.", "ZOOKEEPER_", "SET_ACLS AUTH_DATA"),
     ("list", "exhibitor.", "EXHIBITOR_", "HOSTS"),
     ("int", "exhibitor.", "EXHIBITOR_", "PORT"),
@@ -298,6 +298,16 @@ fn some_have_other_names_or_forms() {
         (
             &[("RESTAPI_THREAD_POOL_SIZE", "9")],
             json!({"restapi": {"thread_pool_size": 9}}),
+            0,
+        ),
+        (
+            &[("ETCD3_HOSTS", "'[::1]:2379',\"[::1]:2380\"")],
+            json!({"etcd3": {"hosts": ["[::1]:2379", "[::1]:2380"]}}),
+            0,
+        ),
+        (
+            &[("ETCD3_HOSTS", "['[::1]:2379']")],
+            json!({"etcd3": {"hosts": ["[::1]:2379"]}}),
             0,
         ),
         (&[("CITUS_HOST", "h")], json!({}), 0),
