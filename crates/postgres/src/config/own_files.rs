@@ -18,7 +18,8 @@ use crate::{Error, Server, Settings};
 
 const STANDBY_SIGNAL: &str = "standby.signal";
 const IS_IN_RECOVERY: &str = "SELECT 1 WHERE pg_catalog.pg_is_in_recovery()";
-const STREAMS: &str = "SELECT 1 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
+pub(crate) const STREAMS: &str =
+    "SELECT 1 FROM pg_catalog.pg_stat_wal_receiver WHERE status = 'streaming'";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {

@@ -133,7 +133,7 @@ pub(crate) fn parse_recovery_section(conf: &str) -> Option<IndexMap<String, Stri
     )
 }
 
-fn parse_line(line: &str) -> Option<(String, String)> {
+pub(crate) fn parse_line(line: &str) -> Option<(String, String)> {
     let (name, value) = line.split_once('=')?;
     let value = value.trim().strip_prefix('\'')?.strip_suffix('\'')?;
     Some((name.trim().to_owned(), unquote(value)))

@@ -225,6 +225,7 @@ impl Server {
             return Ok(None);
         }
         self.memory(|memory| memory.restore = None);
+        let target = &self.with_method_archive(target, deadline).await?;
         self.choose_timeline(target, request, deadline).await?;
         Ok(Some(self.as_started(target)))
     }

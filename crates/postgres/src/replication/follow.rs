@@ -46,6 +46,7 @@ impl Server {
         self.watch_hosts(target.primary.as_ref(), major);
         // The comparison must work without a session. `wal_receiver_timeout` then ends the receiver.
         let _ = self.leave_lost_host(deadline).await;
+        let target = &self.with_method_archive(target, deadline).await?;
         let wanted = standby_settings(&settings, &self.as_started(target), major);
         self.restore_standby_signal(deadline).await?;
         let data_dir = settings.data_dir.clone();
@@ -134,7 +135,7 @@ impl Server {
         target: &RecoveryTarget,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let target = self.as_started(target);
+        let target = self.as_started(&self.with_method_archive(target, deadline).await?);
         self.write_parameters(Some(&target), deadline).await?;
         self.reload(deadline).await?;
         match self.check_files(deadline).await {

@@ -275,6 +275,64 @@ server_test!(following, a_custom_method_may_create_a_links_target, {
     check().await.unwrap();
 });
 
+server_test!(
+    following,
+    the_archive_of_a_method_is_used_until_the_standby_streams,
+    {
+        let scratch = Scratch::new();
+        let primary = scratch.primary("pg1").await;
+        let standby = scratch.node("pg2");
+        let mut settings = (*standby.server.settings()).clone();
+        let (script, archive) = (scratch.path("method"), scratch.path("archive"));
+        // The backup's WAL is only in the archive.
+        let text = format!(
+            r#"set -e
+        {} --pgdata={data} --checkpoint=fast --no-sync --dbname="${{4#*=}}"
+        mkdir {archive}; mv {data}/pg_wal/0* {archive}
+        echo "restore_command = 'cp {archive}/%f \"%p\"'" >> {data}/postgresql.auto.conf"#,
+            settings.binary("pg_basebackup").display(),
+            data = standby.data_dir.display(),
+            archive = archive.display(),
+        );
+        std::fs::write(&script, text).unwrap();
+        settings.replica_methods = vec![ReplicaMethod {
+            name: "restore".into(),
+            command: format!("sh {}", script.display()),
+            ..ReplicaMethod::default()
+        }];
+        standby.server.replace_settings(settings);
+        let request = ReplicaRequest {
+            source: Some(primary.conninfo()),
+            ..ReplicaRequest::default()
+        };
+        let server = &standby.server;
+        server.create_replica(request, until()).await.unwrap();
+
+        standby.start(Some(&scratch.node("absent"))).await;
+        let target = primary.target();
+        let command = || standby.sql("SHOW restore_command");
+        assert!(command().starts_with("cp "));
+        standby.stop(StopMode::Fast).await;
+        standby.start(Some(&primary)).await;
+        standby
+            .until("streaming", |seen| {
+                let receiver = seen.wal.as_ref().and_then(|wal| wal.receiver.as_ref());
+                receiver.is_some_and(|receiver| receiver.status == "streaming")
+            })
+            .await;
+        assert!(command().starts_with("cp "));
+        let (FollowChange::ReloadNeeded(changed) | FollowChange::RestartNeeded(changed)) =
+            server.compare_follow(&target, soon()).await.unwrap()
+        else {
+            panic!("the standby keeps the command");
+        };
+        assert_eq!(changed, ["restore_command"]);
+        standby.stop(StopMode::Fast).await;
+        standby.start(Some(&primary)).await;
+        assert_eq!(command(), "");
+    }
+);
+
 server_test!(following, custom_methods_in_their_order, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
