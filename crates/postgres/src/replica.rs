@@ -297,6 +297,7 @@ impl Server {
             let major = self.binaries_version(until.deadline).await?;
             let dsn = source
                 .clone()
+                .with_keepalives()
                 .with_credentials(&settings.replication)
                 .for_version(major);
             connstring = dsn.to_string();

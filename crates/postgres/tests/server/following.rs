@@ -383,7 +383,9 @@ server_test!(following, custom_methods_in_their_order, {
         "{given}"
     );
     assert!(
-        given.contains("--connstring=") && given.contains("host=127.0.0.1"),
+        ["--connstring=", "host=127.0.0.1", "keepalives_idle="]
+            .iter()
+            .all(|it| given.contains(it)),
         "{given}"
     );
     assert!(!given.contains("rep\\pass"), "{given}");
