@@ -15,14 +15,37 @@ macro_rules! configurations {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $name() -> Result<()> {
                 let configure: fn(ClusterBuilder) -> ClusterBuilder = $configure;
-                live(configure(crate::cluster(StoreKind::Embedded).members(2).witness())).await
+                live(configure(two_members()).start().await?).await
             }
         )+
     };
 }
 
-async fn live(cluster: ClusterBuilder) -> Result<()> {
-    let mut cluster = cluster.start().await?;
+fn two_members() -> ClusterBuilder {
+    crate::cluster(StoreKind::Embedded).members(2).witness()
+}
+
+/// The environment of a container has libpq's variables for the superuser's scripts. Only `archive_command` may use them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn variables_of_libpq() -> Result<()> {
+    let archive = json!({"parameters": {"archive_mode": "on", "archive_command": "test $PGPASSWORD = other"}});
+    let builder = two_members().merge_dynamic("postgresql", &archive);
+    let mut cluster = builder.prepare().await?;
+    let services = cluster.scratch().path().join("pg_service.conf");
+    std::fs::write(&services, "[scripts]\npassword=third\n")?;
+    for agent in &mut cluster.agents {
+        agent.set_variable("PGPASSWORD", "other");
+        // Only a superuser may set this parameter.
+        agent.set_variable("PGOPTIONS", "-c log_statement=none");
+        agent.set_variable("PGSERVICE", "scripts");
+        agent.set_variable("PGSERVICEFILE", &services.to_string_lossy());
+    }
+    cluster.start_all()?;
+    cluster.create_ledger(cluster.wait_healthy().await?).await?;
+    live(cluster).await
+}
+
+async fn live(mut cluster: TestCluster) -> Result<()> {
     let writer = cluster.writer().await?;
     let first = cluster.leader().await?;
     let (leader, candidate) = (

@@ -235,6 +235,7 @@ impl Server {
             .arg(format!("--dbname={dsn}"))
             .args(self.own_label().map(|label| format!("--label={label}")))
             .args(&options)
+            .logs_in_as(&settings.replication)
             .kerberos(&settings)
             .c_locale();
         if let Some(file) = &passwords {
@@ -308,7 +309,8 @@ impl Server {
                 .arg(format!("--scope={}", settings.scope))
                 .arg("--role=replica")
                 .arg(format!("--datadir={}", settings.data_dir.display()))
-                .arg(format!("--connstring={connstring}"));
+                .arg(format!("--connstring={connstring}"))
+                .logs_in_as(&settings.replication);
         }
         if let Some(file) = &passwords {
             run = run.env("PGPASSFILE", file.path());

@@ -362,6 +362,7 @@ impl Server {
             tracing::error!("{problem}");
         }
         let mut run = Run::new(settings.binary("pg_rewind"))
+            .logs_in_as(credentials)
             .kerberos(&settings)
             .c_locale();
         if major >= 15 && !inside {

@@ -1,7 +1,9 @@
 //! Computes, formats, and parses the recovery settings of a standby.
 
 use indexmap::IndexMap;
+use itertools::Itertools;
 
+use crate::process::command::login_variables;
 use crate::settings::Settings;
 use crate::sql::conninfo::Conninfo;
 use crate::wal::foreign_timeline::TARGET_TIMELINE;
@@ -67,11 +69,22 @@ pub(crate) fn standby_settings(
     }
     // Written even if they are empty: an included file may set them.
     let primary = target.primary.as_ref();
-    let conninfo = primary.map(|primary| primary.primary_conninfo(settings, major).to_string());
+    let conninfo = primary.map(|primary| {
+        blank_keywords(settings) + &primary.primary_conninfo(settings, major).to_string()
+    });
     let slot = target.slot.clone().filter(|_| primary.is_some());
     wanted.insert("primary_conninfo".into(), conninfo.unwrap_or_default());
     wanted.insert("primary_slot_name".into(), slot.unwrap_or_default());
     wanted
+}
+
+/// Returns the beginning of `primary_conninfo` that keeps the WAL receiver from using variables of the agent's environment. PostgreSQL
+/// must inherit those variables, because `archive_command` may need them. libpq fills in only the keywords that are absent.
+fn blank_keywords(settings: &Settings) -> String {
+    let variables = login_variables(&settings.replication).into_iter();
+    let present = variables.filter(|(name, _)| std::env::var_os(name).is_some());
+    let keywords = present.flat_map(|(_, keywords)| keywords).unique();
+    keywords.map(|keyword| format!("{keyword}='' ")).join("")
 }
 
 /// Translates a custom bootstrap's `recovery_conf` into the parameters of version 12 and later.

@@ -48,6 +48,7 @@ impl Server {
             .arg(format!(
                 "--dbname={target} replication=true connect_timeout=3"
             ))
+            .logs_in_as(&settings.replication)
             .current_dir(&settings.data_dir)
             .c_locale()
             .quiet();

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use crate::Settings;
 use crate::process::{postmaster, priority};
+use crate::{Credentials, Settings};
 
 /// Maximum time for a program to exit after SIGTERM.
 const TERM_GRACE: Duration = Duration::from_secs(3);
@@ -165,6 +165,14 @@ impl<'a> Run<'a> {
             if name.as_encoded_bytes().starts_with(b"PG") {
                 self.command.env_remove(name);
             }
+        }
+        self
+    }
+
+    /// Hides the variables that would change the login of this role.
+    pub(crate) fn logs_in_as(mut self, role: &Credentials) -> Self {
+        for (name, _) in login_variables(role) {
+            self.command.env_remove(name);
         }
         self
     }
@@ -398,6 +406,20 @@ pub(crate) fn is_withheld(name: &OsStr, value: &OsStr) -> bool {
         name.as_ref(),
         "NOTIFY_SOCKET" | "WATCHDOG_USEC" | "WATCHDOG_PID"
     ) || name.starts_with("PATRONI_") && is_secret()
+}
+
+/// Returns the variables of libpq that would change the login of this role, each with the keywords for which it supplies a value.
+///
+/// The agent's environment often has them for the superuser's scripts, and libpq prefers their password to that in a password file. A role
+/// without a configured password may depend on them.
+pub(crate) fn login_variables(role: &Credentials) -> Vec<(&'static str, &'static [&'static str])> {
+    let mut variables: Vec<(_, &[_])> =
+        vec![("PGHOSTADDR", &["hostaddr"]), ("PGOPTIONS", &["options"])];
+    if role.password.is_some() {
+        variables.push(("PGPASSWORD", &["password"]));
+        variables.push(("PGSERVICE", &["hostaddr", "options", "password"]));
+    }
+    variables
 }
 
 /// A child and its descendants. Dropping the value kills them, unless [`Tree::leave`] was called.

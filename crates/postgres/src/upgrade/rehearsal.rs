@@ -270,6 +270,7 @@ impl Server {
         let mut run = Run::new(settings.binary(program))
             .arg(format!("{option}={target}"))
             .arg("--no-password")
+            .logs_in_as(&settings.superuser)
             .env("PGOPTIONS", SESSION_OPTIONS)
             .kerberos(&settings)
             .c_locale();
