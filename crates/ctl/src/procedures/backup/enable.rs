@@ -18,6 +18,9 @@ use crate::error::refuse;
 use crate::host::{self, AGENT_TIMEOUT, LocalMember, value};
 use crate::procedures::steps::{Probe, Progress};
 
+/// The value that `primacy init` sets too.
+const ARCHIVE_TIMEOUT: &str = "1min";
+
 pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Result<(), Failure> {
     let daily = context.options.parsed(
         "daily",
@@ -108,10 +111,21 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
         patch["postgresql"]["recovery_conf"]["restore_command"] =
             repository.restore_command(&[]).into();
     }
+    // Without a timeout, the last commits of a quiet cluster would never reach the archive. A configured 0 stays.
+    let source = "SELECT source FROM pg_catalog.pg_settings WHERE name = 'archive_timeout'";
+    let sets_timeout = value(&session, source).await? == "default";
+    if sets_timeout {
+        patch["postgresql"]["parameters"]["archive_timeout"] = ARCHIVE_TIMEOUT.into();
+    }
     has_changed |= archive_histories(member, &repository, &primary).await?;
     if !patch.is_null() {
         has_changed = true;
         member.patch_config(patch).await?;
+    }
+    if sets_timeout {
+        progress.step(format!(
+            "Set archive_timeout to {ARCHIVE_TIMEOUT}, so that each commit reaches the archive within that time."
+        ));
     }
     progress.wait(Some(AGENT_TIMEOUT), async || {
         let is_in_effect = Repository::new("", &value(&session, "SHOW archive_command").await?).is_archive;
