@@ -16,7 +16,9 @@ use crate::store::override_store;
 use crate::{Console, Failure, OpenStore, Program};
 
 /// The agent's file in the package's service, which `primacy` reads if nothing else names a store.
-const PACKAGED_FILE: &str = "/etc/primacy/primacy.yml";
+pub(crate) const PACKAGED_FILE: &str = "/etc/primacy/primacy.yml";
+/// The directory of the files of the services `patroni` and `patroni@NAME`.
+const PATRONI_DIRECTORY: &str = "/etc/patroni";
 
 /// The external dependencies of a command.
 pub struct CommandEnvironment {
@@ -156,10 +158,14 @@ impl Context {
 
     /// Returns the advice for a command of `primacy` that needs a configuration, and has found none.
     pub(crate) fn missing_configuration(&self) -> Option<String> {
-        (self.origin.uses_packaged && self.origin.file.is_none() && self.tree.is_empty()).then(|| format!(
-            "this host has no configuration in {PACKAGED_FILE}. Run the command on a member, or name a file with -c. \
-             `primacy init` creates a cluster, and `primacy demo` runs one to try"
-        ))
+        (self.origin.uses_packaged && self.origin.file.is_none() && self.tree.is_empty())
+            .then(|| advice_without_file(Path::new(PATRONI_DIRECTORY)))
+    }
+
+    /// Returns whether the command was given another file than the one that the package's services read.
+    pub(crate) fn has_other_file(&self) -> bool {
+        let real = |path: &str| std::fs::canonicalize(path).ok();
+        (self.origin.file.as_ref()).is_some_and(|file| real(file) != real(PACKAGED_FILE))
     }
 
     /// Reads the configuration again.
@@ -327,6 +333,25 @@ impl Context {
     }
 }
 
+/// Returns the advice for a host without the packaged file. It names Patroni's files, because a command must not guess among clusters.
+fn advice_without_file(patroni: &Path) -> String {
+    let entries = std::fs::read_dir(patroni).into_iter().flatten().flatten();
+    let mut files: Vec<_> = entries
+        .map(|entry| entry.path().display().to_string())
+        // Debian's `dcs.yml` is only a part of a template.
+        .filter(|path| path.ends_with(".yml") && !path.ends_with("/dcs.yml"))
+        .collect();
+    files.sort();
+    let remedy = match files.as_slice() {
+        [] => "Run the command on a member, or name a file with -c. `primacy init` creates a cluster, and `primacy demo` runs one to try".into(),
+        [file] => format!(
+            "Add `-c {file}`, or link Patroni's service and file to Primacy's names, as migrate.md in the manual describes"
+        ),
+        _ => format!("Name one of these files with -c: {}", files.join(", ")),
+    };
+    format!("this host has no configuration in {PACKAGED_FILE}. {remedy}")
+}
+
 /// Loads the configuration. A missing file is an error unless it is the default file.
 pub(crate) fn load(
     named: Option<String>,
@@ -397,6 +422,19 @@ fn warnings_wanted(variables: &BTreeMap<String, String>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_files_of_patroni_are_named() {
+        let directory = tempfile::tempdir().unwrap();
+        let advice_with = |name: &str| {
+            std::fs::write(directory.path().join(name), "").unwrap();
+            advice_without_file(directory.path()).replace(directory.path().to_str().unwrap(), "")
+        };
+        assert!(advice_with("dcs.yml").contains("primacy init"));
+        assert!(advice_with("config.yml.in").contains("primacy init"));
+        assert!(advice_with("15-b.yml").contains("Add `-c /15-b.yml`"));
+        assert!(advice_with("15-a.yml").ends_with("with -c: /15-a.yml, /15-b.yml"));
+    }
 
     #[test]
     fn the_packaged_file_comes_last() {

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{Primary, back_up_and_expire, examined_catalog, not_primary, report};
 use crate::Failure;
-use crate::context::Context;
+use crate::context::{Context, PACKAGED_FILE};
 use crate::error::refuse;
 use crate::host::{self, AGENT_TIMEOUT, LocalMember, value};
 use crate::procedures::steps::{Probe, Progress};
@@ -157,6 +157,12 @@ pub(super) async fn run(context: &mut Context, member: &mut LocalMember) -> Resu
         context.print(
             "For that, run `systemctl enable --now primacy-backup.timer` on every member.",
         )?;
+        if context.has_other_file() {
+            context.print(format!(
+                "The timer reads {PACKAGED_FILE}, which is not this command's file. Make it a link to that file, or set \
+                 PATRONICTL_CONFIG_FILE in /etc/primacy/env.conf. Otherwise no backup is taken."
+            ))?;
+        }
     }
     context.print(
         "Keep a copy of pgbackrest.conf outside the cluster: no restore is possible without it.",
