@@ -143,8 +143,13 @@ impl Test<'_> {
             catalog.last_before(None)?.database_bytes,
             "`--into DIRECTORY`",
         )?;
+        // Many clusters allow the superuser only local logins. The primary then cannot be told to archive its present WAL.
+        let target = match member.read().await?.leader_member() {
+            Some(leader) if member.session(leader).await.is_err() => Target::Latest,
+            _ => Target::Now,
+        };
         let wanted = Wanted {
-            target: Target::Now,
+            target,
             timeline: None,
             backup: None,
             repo: Some(catalog.repository),
