@@ -17,6 +17,7 @@ PACKAGE = Path(__file__).resolve().parent / "package"
 SUPERVISES = PACKAGE.with_name("supervises").exists()
 PATRONI = "@PATRONI@"
 UNITS = Path("/usr/lib/systemd/system")
+ALIASES = Path("/usr/local/lib/systemd/system")
 ENABLED = Path("/etc/systemd/system/stand-in.wants")
 NAMES = ["patroni", "patronictl", "patroni_raft_controller"]
 
@@ -34,6 +35,7 @@ def apt(arguments):
         elif package == "keepalived":
             (UNITS / "keepalived.service").write_text("ExecStart=/usr/sbin/keepalived --dont-fork --log-console\n")
         elif package == "patroni":
+            subprocess.run([PACKAGE / "share/link-patroni", "--undo"], check=True)
             shutil.copy(PACKAGE / "units/patroni.service", UNITS)
             link(lambda name: f"{PATRONI}/{name}")
 
@@ -91,7 +93,7 @@ def start(unit):
 
     if not SUPERVISES:
         spawn()
-    elif all(map(os.path.exists, unit_settings.get("ConditionPathExists", []))):
+    elif all(map(os.path.exists, unit_settings.get("ConditionPathExists", []) + unit_settings.get("AssertPathExists", []))):
         started, starting = os.pipe()
         if os.fork() == 0:
             os.setsid()
@@ -168,6 +170,7 @@ def systemctl(arguments):
     if command == "default":
         boot()
     for unit in (f"{unit}.service" for unit in units if not unit.endswith(".timer")):
+        unit = (ALIASES / unit).resolve().name
         if command == "is-active" and not running(unit) or command == "is-enabled" and not (ENABLED / unit).exists():
             sys.exit(3)
         if command == "enable":

@@ -129,6 +129,7 @@ class Hosts:
         shutil.copytree(ROOT / "packaging/samples", self.installed / "share/samples")
         for sample in ROOT.glob("packaging/*.sample.yml"):
             shutil.copy(sample, self.installed / "share")
+        shutil.copy(ROOT / "packaging/link-patroni", self.installed / "share")
         tool = self.tools / "stand-in"
         source = Path(__file__).with_name("manual-stand-in.py").read_text()
         tool.write_text(source.replace("@PATRONI@", patroni or ""))

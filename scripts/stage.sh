@@ -34,6 +34,7 @@ done
 scripts/units.sh "$root/usr/lib/systemd/system"
 install -D -m 644 packaging/systemd/primacy.sysusers "$root/usr/lib/sysusers.d/primacy.conf"
 install -m 644 packaging/{primacy,router,witness}.sample.yml "$root/usr/share/primacy"
+install -m 755 packaging/link-patroni "$root/usr/share/primacy"
 cp -r packaging/{ansible,samples} "$root/usr/share/primacy"
 install -m 644 LICENSE-APACHE LICENSE-MIT "$root/usr/share/doc/primacy"
 scripts/licenses.py > "$root/usr/share/doc/primacy/THIRD-PARTY-LICENSES"

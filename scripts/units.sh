@@ -15,6 +15,8 @@ agent() {
         -e "/@HARDENING@/{r $5" -e 'd}' agent.service.in > "$directory/$1"
 }
 agent primacy.service "primacy agent" /etc/primacy/primacy.yml /etc/primacy/env.conf hardening.conf
+# Without its file, a start must fail visibly, because the host's agent may run under another name.
+sed -i 's/^ConditionPathExists=/AssertPathExists=/' "$directory/primacy.service"
 agent primacy@.service "primacy agent" /etc/primacy/%i.yml /etc/primacy/env.conf hardening.conf
 # The patroni units are not hardened, because existing scripts may depend on the user's full privileges.
 agent patroni.service patroni /etc/patroni/config.yml /etc/patroni/env.conf /dev/null

@@ -26,8 +26,9 @@ An agent beside every PostgreSQL server owns it. The agents agree through etcd,
 or among themselves, on who is the primary; when the primary is lost, the best
 replica takes over.
 
-It replaces Patroni 4.1: configuration, environment, REST API, keys in the
-store and commands are the same, and so are the names patroni and patronictl.
+It replaces Patroni 4.1 and 5.0: configuration, environment, REST API, keys in
+the store and commands are the same, and so are the names patroni and
+patronictl.
 
 %install
 cp -a %{staged}/. %{buildroot}
@@ -53,6 +54,10 @@ fi
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl stop primacy.service 'primacy@*.service' patroni.service 'patroni@*.service' primacy-witness.service primacy-router.service primacy-console.service \
         primacy-backup.timer
+fi
+# The second name of primacy.service would hide the service of Patroni's package.
+if [ "$1" = 0 ]; then
+    /usr/share/primacy/link-patroni --undo
 fi
 # Otherwise, a later installation would start the services at the next boot.
 if [ "$1" = 0 ] && command -v systemctl > /dev/null; then
