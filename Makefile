@@ -21,7 +21,7 @@ help:
 	@echo 'make test-full     all tests that are not long: ONLY=rewind STORE=consul PG=17'
 	@echo 'make test-long     the long tests, with the same options'
 	@echo 'make test-upgrade  upgrade a cluster of each release'
-	@echo 'make test-patroni  the acceptance suite of Patroni'
+	@echo 'make test-patroni  the acceptance suite of Patroni: CHECKOUT=../patroni'
 	@echo 'make sim           simulate clusters: ARGS="--hours 1000"'
 	@echo 'make chaos         overlapping faults on real clusters: ARGS="--minutes 60"'
 	@echo 'make bench         measure Primacy beside Patroni'
@@ -91,7 +91,8 @@ test test-full test-long test-promises test-upgrade test-release:
 test-patroni: $(if $(EXECUTABLE),,build)
 	@scripts/setup.sh tests $(if $(filter zookeeper exhibitor,$(STORE)),zookeeper)
 	@$(AS_ROOT) env PRIMACY_TEST_PG_BIN="$$PRIMACY_TEST_PG_BIN" \
-	    scripts/alone.sh scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
+	    scripts/alone.sh scripts/test-patroni.py --store $(or $(STORE),etcd3) $(if $(RERUN),--rerun) $(if $(CHECKOUT),--checkout "$(CHECKOUT)") \
+	    $(ARGS) "$(or $(EXECUTABLE),$(EXECUTABLES)/primacy)" $(FEATURES)
 
 # Builds as the calling user, and tests as root. With PACKAGE, nothing is built. DEBIAN=13 chooses the release of the hosts.
 test-deb:

@@ -1,18 +1,23 @@
 #!/bin/bash
-# Fetches Patroni's acceptance suite from Debian's source package, and prints its directory. Later runs reuse the directory.
+# Copies Patroni's source to DIRECTORY, and changes its acceptance suite to start bin/patroni and bin/patronictl.
 #
-# `source` in it is Patroni's source, changed to start bin/patroni and bin/patronictl. `venv` has behave and the suite's libraries.
+#     scripts/patroni-suite.sh DIRECTORY [CHECKOUT]
+#
+# Without CHECKOUT, the source is that of Debian trixie. Later runs reuse the download.
 set -euo pipefail
 
-version=4.0.7
-root=/var/tmp/primacy-test-patroni-suite-$version
-exec 9> "$root.lock"
-flock 9
-if [[ ! -e $root/complete ]]; then
+target=${1:?which directory?}
+source=${2:-/var/tmp/primacy-test-patroni-source-trixie}
+umask 022
+if [[ $# == 1 ]]; then
+    exec 9> "$source.lock"
+    flock 9
+fi
+if [[ $# == 1 && ! -e $source ]]; then
     mirror=$("$(dirname "$0")/mirror.sh")
-    work=$root/apt
-    rm -rf "$root"
-    mkdir -p "$work/lists/partial" "$root/source"
+    work=$(mktemp -d -p /var/tmp)
+    trap 'rm -rf "$work"' EXIT
+    mkdir -p "$work/lists/partial" "$work/source"
     echo "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" > "$work/sources"
     : > "$work/status"
     # Use a separate apt state, so that this system's package lists do not change.
@@ -20,21 +25,28 @@ if [[ ! -e $root/complete ]]; then
         -o "Dir::Etc::SourceList=$work/sources" -o Dir::Etc::SourceParts=/dev/null
         -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache= -o APT::Sandbox::User=root -o Debug::NoLocking=1)
     (cd "$work" && "${apt[@]}" update && "${apt[@]}" source --tar-only patroni) >&2
-    tar --extract --no-same-owner --strip-components 1 --directory "$root/source" --file "$work/patroni_$version.orig.tar.gz"
-    rm -rf "$work"
-
-    coverage="sys.executable, '-m', 'coverage', 'run',\s*'--source=patroni', '-p'"
-    sed -z -i "s|$coverage, 'patroni.py'|'bin/patroni'|" "$root/source/features/environment.py"
-    sed -i "s|\[$coverage\] + shlex.split(cmd)|['bin/patronictl'] + shlex.split(cmd)[1:]|" "$root/source/features/steps/patroni_api.py"
-    # This scenario leaves a primary without its agent, for a split brain that the next one repairs. Only a forced failover creates that.
-    force='    And I run patronictl.py failover batman --candidate postgres-2 --force'
-    sed -i "/I run patronictl.py resume batman/a\\$force" "$root/source/features/basic_replication.feature"
-
-    # The system's Python, because the user postgres cannot run one in another user's home directory.
-    /usr/bin/python3 -m venv "$root/venv"
-    "$root/venv/bin/pip" install --quiet --disable-pip-version-check behave==1.2.6 psycopg2-binary \
-        kazoo psutil py-consul python-dateutil python-etcd PyYAML urllib3 >&2
-    chmod -R a+rX "$root"
-    touch "$root/complete"
+    tar --extract --no-same-owner --strip-components 1 --directory "$work/source" --file "$work"/patroni_*.orig.tar.gz
+    mv "$work/source" "$source"
 fi
-echo "$root"
+if [[ ! -e $source/features/environment.py ]]; then
+    echo "$source is not a checkout of Patroni, because it has no features/environment.py" >&2
+    exit 1
+fi
+mkdir -p "$target"
+cp -R "$source/features" "$source/patroni" "$source"/*.py "$source"/*.yml "$target"
+
+# Replaces a text, and fails if it is missing: the suite would then test Patroni itself, and pass.
+replace() {
+    sed -z -i.before "s|$2|$3|" "$target/features/$1"
+    if cmp --silent "$target/features/$1"{,.before}; then
+        echo "features/$1 of this version of Patroni does not contain \"$2\": adapt $0" >&2
+        exit 1
+    fi
+    rm "$target/features/$1.before"
+}
+coverage="sys.executable, '-m', 'coverage', 'run',\s*'--source=patroni', '-p'"
+replace environment.py "$coverage, 'patroni.py'" "'bin/patroni'"
+replace steps/patroni_api.py "\[$coverage\] + shlex.split(cmd)" "['bin/patronictl'] + shlex.split(cmd)[1:]"
+# This scenario leaves a primary without its agent, for a split brain that the next one repairs. Only a forced failover creates that.
+replace basic_replication.feature 'I run patronictl.py resume batman' \
+    '&\n    And I run patronictl.py failover batman --candidate postgres-2 --force'

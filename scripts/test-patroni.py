@@ -4,6 +4,7 @@
 import argparse
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -52,6 +53,7 @@ class Result:
 @dataclass(frozen=True)
 class Run:
     suite: Path
+    python: Path
     directory: Path
     environment: dict[str, str]
     # Feature, then scenario, then the steps that fail on purpose.
@@ -88,7 +90,7 @@ def judge(scenario: dict[str, Any], expected_steps: list[str], races: list[str])
 def prepare(run: Run, feature: str) -> Path:
     """Returns a copy of the suite, which writes data and logs into its own source tree."""
     directory = run.directory / feature
-    shutil.copytree(run.suite / "source", directory, ignore=shutil.ignore_patterns("docs", "tests"))
+    shutil.copytree(run.suite, directory)
     (directory / "tmp").mkdir()
     (directory / "bin").mkdir()
     for name in ("patroni", "patronictl"):
@@ -99,7 +101,7 @@ def prepare(run: Run, feature: str) -> Path:
 
 def behave(run: Run, feature: str, directory: Path) -> list[Result]:
     expected, races = run.expected.get(feature, {}), run.races.get(feature, {})
-    command: list[str | Path] = [SCRIPTS / "patroni-feature.sh", run.suite / "venv/bin/python"]
+    command: list[str | Path] = [SCRIPTS / "patroni-feature.sh", run.python]
     command += ["-c", BEHAVE.format(continues=bool(expected or races)), f"features/{feature}.feature"]
     command += ["--format=json", "--outfile=report.json", "--format=plain", "--no-capture", "--no-logcapture"]
     environment = run.environment | {
@@ -185,6 +187,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=3, help="number of features that run at the same time")
     parser.add_argument("--slow", action="store_true", help="multiply the suite's timeouts by five, for a busy machine")
     parser.add_argument("--rerun", action="store_true", help="run a failed feature again, alone, as scripts/flaky.py allows")
+    parser.add_argument("--checkout", type=Path, help="a checkout of Patroni, whose suite runs instead of Debian's")
     parser.add_argument("executable", type=Path)
     parser.add_argument("features", nargs="*", help="names such as patroni_api; all by default")
     arguments = parser.parse_args()
@@ -193,15 +196,21 @@ def main() -> int:
     if not arguments.executable.is_file():
         parser.error(f"the executable {arguments.executable} does not exist")
 
-    suite = output_of("patroni-suite.sh")
+    directory = Path(tempfile.mkdtemp(prefix="primacy-patroni-", dir="/var/tmp"))
+    suite = directory / "source"
+    is_copied = subprocess.call([SCRIPTS / "patroni-suite.sh", suite, *filter(None, [arguments.checkout])]) == 0
     # Large features take longest, so they start first.
-    known = [file.stem for file in sorted(suite.glob("source/features/*.feature"), key=lambda file: -file.stat().st_size)]
+    known = [file.stem for file in sorted(suite.glob("features/*.feature"), key=lambda file: -file.stat().st_size)]
+    if not is_copied:
+        shutil.rmtree(directory)
+        return 1
     if unknown := set(arguments.features) - set(known):
+        shutil.rmtree(directory)
         parser.error(f"the suite has no feature {', '.join(sorted(unknown))}: choose from {', '.join(sorted(known))}")
 
     environment = suite_environment(arguments.store, arguments.slow)
-    directory = Path(tempfile.mkdtemp(prefix="primacy-patroni-", dir="/var/tmp"))
-    run = Run(suite, directory, environment, listed_steps("failure"), listed_steps("race"))
+    print("The suite of Patroni", runpy.run_path(str(suite / "patroni/version.py"))["__version__"], flush=True)
+    run = Run(suite, output_of("venv.sh", "behave") / "python", directory, environment, listed_steps("failure"), listed_steps("race"))
     run.directory.chmod(0o755)
     shutil.copyfile(arguments.executable, run.directory / "primacy")
     (run.directory / "primacy").chmod(0o755)

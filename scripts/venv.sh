@@ -7,6 +7,8 @@ set -euo pipefail
 name=${1:?which environment?}
 case $name in
     patroni) packages=('patroni[consul,etcd,etcd3,zookeeper]==4.1.6' psycopg2-binary) ;;
+    # The libraries of Patroni's acceptance suite.
+    behave) packages=('behave==1.2.6' psycopg2-binary kazoo psutil py-consul python-dateutil python-etcd PyYAML urllib3) ;;
     psycopg) packages=('psycopg[binary]==3.3.11') ;;
     sqlalchemy) packages=('asyncpg==0.32.0' 'sqlalchemy==2.1.11' 'psycopg[binary]==3.3.11') ;;
     check_patroni) packages=('check_patroni==2.2.0') ;;
