@@ -108,7 +108,8 @@ rules! {
     }
     RacePeerSite = "race.peer-site" {
         condition: "Of several candidates with the same WAL position, one in the site of the last leader takes the leader lock. A \
-                    switchover may name another site. The others wait for 5 s at most.",
+                    switchover may name another site, and the site of the last leader then comes last. The others wait for 5 s \
+                    at most. A candidate never leaves the lock to a less preferred site because of priority or replay.",
         reason: "Applications usually run near the primary.",
         remedy: "To move the leader, run `primacy switchover --site`.",
     }
@@ -200,7 +201,8 @@ rules! {
                  `primacy failover --candidate MEMBER`.",
     }
     RacePaused = "race.paused" {
-        condition: "In a paused cluster, replicas do not race for the leader lock.",
+        condition: "In a paused cluster, replicas do not race for the leader lock. In a standby cluster, a member that already follows \
+                    the remote primary takes a free lock.",
         reason: "A pause turns automatic failover off.",
         remedy: "If `primacy list` names an operation, finish it. Otherwise run `primacy resume`, or choose a new leader with `primacy failover --candidate MEMBER`.",
     }

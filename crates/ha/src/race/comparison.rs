@@ -13,6 +13,7 @@ use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover::handover;
+use crate::zones::SiteRank;
 use crate::{replay, zones};
 
 pub(super) fn compare_with_peers(
@@ -134,17 +135,20 @@ pub(super) fn compare_with_peers(
         // All other members defer to the operator's candidate, regardless of site and priority.
         let is_tie =
             !chosen && theirs.equals(mine) && mine.position != Lsn::ZERO && exempt != Some(name);
-        let [is_here, is_there] =
-            [&s.local.site, &peer.site].map(|site| zones::is_preferred(s, cluster, site.as_ref()));
-        if is_tie && is_there && !is_here {
-            let site = peer.site.as_deref().unwrap_or_default();
+        let [here, there] =
+            [&s.local.site, &peer.site].map(|site| SiteRank::of(cluster, site.as_ref()));
+        if is_tie && here < there && zones::awaits_better_site(s) {
+            let place = match (there, &peer.site) {
+                (SiteRank::Preferred, Some(site)) => format!("in the preferred site {site}"),
+                _ => "outside the site that the leader is to leave".into(),
+            };
             why.record(
                 Rule::RacePeerSite,
-                format!("{name} has the same WAL position, and is in the preferred site {site}"),
+                format!("{name} has the same WAL position, and is {place}"),
             );
             return Ok(false);
         }
-        if is_tie && is_here == is_there && own < priority {
+        if is_tie && here <= there && own < priority {
             why.record_and_log(
                 Rule::RacePeerPriority,
                 LogLevel::Info,
@@ -152,7 +156,7 @@ pub(super) fn compare_with_peers(
             );
             return Ok(false);
         }
-        if is_tie && is_here == is_there && own == priority && replay::yields_to(s, peer) {
+        if is_tie && here <= there && own == priority && replay::yields_to(s, peer) {
             let replay = s.memory.replay.current;
             why.record(
                 Rule::RacePeerReplay,

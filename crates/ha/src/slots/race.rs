@@ -12,7 +12,7 @@ use crate::reasons::Reasons;
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::time::Moment;
-use crate::zones;
+use crate::zones::SiteRank;
 
 /// Time left to the other candidates. A race with an unresponsive member takes two seconds, so a winner has the lock by then.
 const BETTER_SLOTS_DELAY: Duration = Duration::from_secs(3);
@@ -65,8 +65,10 @@ fn lacking(s: &Situation<'_>, cluster: &Cluster) -> BTreeSet<String> {
 /// Returns another member that could also win.
 fn as_good<'a>(s: &Situation<'a>, cluster: &Cluster) -> Option<&'a MemberName> {
     let rank = |site: &Option<String>, tags: &Tags| {
-        let is_preferred = zones::is_preferred(s, cluster, site.as_ref());
-        (is_preferred, tags.failover_priority())
+        (
+            SiteRank::of(cluster, site.as_ref()),
+            tags.failover_priority(),
+        )
     };
     let (mine, own) = (
         WalPosition::of(s.wal()?),

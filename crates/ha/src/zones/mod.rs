@@ -19,14 +19,36 @@ use crate::situation::Situation;
 /// the store together with its leader. A race in which a member is silent takes two seconds.
 const PREFERENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns whether a candidate in this site goes first in the leader race, if the WAL is equal.
-pub(crate) fn is_preferred(s: &Situation<'_>, cluster: &Cluster, site: Option<&String>) -> bool {
-    let requested = cluster.failover.as_ref().and_then(|it| it.site.as_ref());
+/// The rank of a candidate's site in the leader race. With equal WAL, a higher one goes first.
+///
+/// Patroni 5.0 waits without a time limit for a candidate of a higher rank. Such a candidate must therefore never wait for one of a lower
+/// rank, whatever its priority or replay, and the ranks must be the same as Patroni's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SiteRank {
+    /// The last leader's site, if the operator has requested another one.
+    Abandoned,
+    Other,
+    /// The requested site, or else that of the last leader.
+    Preferred,
+}
+
+impl SiteRank {
+    pub(crate) fn of(cluster: &Cluster, site: Option<&String>) -> Self {
+        let requested = cluster.failover.as_ref().and_then(|it| it.site.as_ref());
+        let current = cluster.status.current_site.as_ref();
+        match site {
+            Some(_) if site == requested.or(current) => SiteRank::Preferred,
+            Some(_) if site == current => SiteRank::Abandoned,
+            _ => SiteRank::Other,
+        }
+    }
+}
+
+/// Returns whether this member still leaves the free lock to candidates whose site has a higher rank.
+pub(crate) fn awaits_better_site(s: &Situation<'_>) -> bool {
     let limit = PREFERENCE_TIMEOUT + s.global.primary_race_backoff;
     let since = s.memory.race.unlocked_since;
-    site.is_some()
-        && site == requested.or(cluster.status.current_site.as_ref())
-        && since.is_none_or(|since| s.now.since(since) < limit)
+    since.is_none_or(|since| s.now.since(since) < limit)
 }
 
 /// Returns whether all of these members may confirm the commits of `primary`. After a failover, `/sync` may name its neighbours.

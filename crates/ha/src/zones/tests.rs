@@ -140,6 +140,44 @@ fn race_peer_priority_decides_only_within_a_site() {
     assert!(wins(&race("aab")) && !wins(&race("aaa")) && !wins(&race("abc")));
 }
 
+/// Patroni in the other site would wait for this member for ever.
+#[test]
+fn race_peer_site_outranks_priority_after_the_timeout_too() {
+    let race = |sites| {
+        World::unlocked("pg2")
+            .peers(&[("pg3", Some(HERE))])
+            .sites(sites)
+            .with(|w| {
+                w.memory.race.unlocked_since = Some(NOW - Duration::from_secs(8));
+                for report in w.peers.iter_mut().flatten().flat_map(|(_, it)| it) {
+                    report.tags = Tags::from_json(&json!({"failover_priority": 9}));
+                }
+            })
+    };
+    assert!(wins(&race("aab")) && wins(&race("aa-")));
+    for sites in ["aaa", "aba", "abc"] {
+        assert!(!wins(&race(sites)), "{sites}");
+    }
+}
+
+#[test]
+fn race_peer_site_prefers_any_other_site_if_the_requested_one_has_no_candidate() {
+    let race = |me, other, priority: u32| {
+        World::unlocked(me)
+            .peers(&[(other, Some(HERE))])
+            .failover(Some("pg1"), None)
+            .sites("aab")
+            .tags(json!({"failover_priority": 2}))
+            .with(|w| {
+                w.cluster.failover.as_mut().unwrap().site = Some("c".into());
+                for report in w.peers.iter_mut().flatten().flat_map(|(_, it)| it) {
+                    report.tags = Tags::from_json(&json!({"failover_priority": priority}));
+                }
+            })
+    };
+    assert!(wins(&race("pg3", "pg2", 9)) && !wins(&race("pg2", "pg3", 1)));
+}
+
 #[test]
 fn switchover_candidates_include_one_of_the_requested_site() {
     let to = |site: &str, world: World| {
