@@ -34,6 +34,57 @@ async fn with_patroni_on_either_side() -> Result<()> {
     of_two_groups(StoreKind::Etcd3, &[1, 3]).await
 }
 
+/// A name that is added to `citus.databases` takes effect with the next start of each agent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_added_database_is_prepared_and_follows_a_switchover() -> Result<()> {
+    const ADDED: &str = "added";
+    let mut cluster = crate::cluster(StoreKind::Etcd3)
+        .citus(DATABASE, &GROUPS)
+        .dynamic("synchronous_mode", json!("quorum"))
+        .prepare()
+        .await?;
+    cluster.start_all()?;
+    let coordinator = wait_primary(&cluster, [0, 1]).await?;
+    let worker = wait_primary(&cluster, [2, 3]).await?;
+    wait_nodes(&cluster, coordinator, worker).await?;
+    for member in [mate(coordinator), mate(worker), coordinator, worker] {
+        cluster.agents[member].sigterm(TEST_TIMEOUT).await?;
+    }
+    for agent in &cluster.agents {
+        let text = std::fs::read_to_string(&agent.config)?.replace(
+            &format!(r#""database":"{DATABASE}""#),
+            &format!(r#""databases":["{DATABASE}","{ADDED}"]"#),
+        );
+        std::fs::write(&agent.config, text)?;
+    }
+    cluster.start_all()?;
+    let coordinator = wait_primary(&cluster, [0, 1]).await?;
+    let worker = wait_primary(&cluster, [2, 3]).await?;
+    wait_nodes(&cluster, coordinator, worker).await?;
+    wait_synchronous(&cluster, worker).await?;
+    let worker = switch_over(&cluster, 1, worker).await?;
+    for database in [DATABASE, ADDED] {
+        let rows = [(0, coordinator), (1, worker)].map(|(group, primary)| {
+            [
+                (group, primary, "primary"),
+                (group, mate(primary), "secondary"),
+            ]
+        });
+        wait_nodes_in(&cluster, coordinator, database, &rows.concat()).await?;
+        for member in [coordinator, worker] {
+            let client = sql::connect_to(cluster.agents[member].postgres_port, database, "test");
+            let sql = "select count(*) from pg_dist_authinfo";
+            let count: i64 = client.await?.query_one(sql, &[]).await?.get(0);
+            ensure!(count == 1, "{database} has {count} credentials");
+        }
+    }
+    for agent in &cluster.agents {
+        ensure!(!agent.log().contains("cannot prepare"), "{}", agent.log());
+    }
+    cluster.pass();
+    Ok(())
+}
+
 async fn of_two_groups(store: StoreKind, patroni: &[usize]) -> Result<()> {
     let mut cluster = crate::cluster(store)
         .citus(DATABASE, &GROUPS)
@@ -76,7 +127,7 @@ async fn of_two_groups(store: StoreKind, patroni: &[usize]) -> Result<()> {
     wait_synchronous(&cluster, killed).await?;
     cluster.agents[killed].kill_node().await?;
     worker = mate(killed);
-    wait_nodes_of(&cluster, coordinator, &[(1, worker, "primary")]).await?;
+    wait_nodes_in(&cluster, coordinator, DATABASE, &[(1, worker, "primary")]).await?;
     cluster.start_agent(killed)?;
     wait_nodes(&cluster, coordinator, worker).await?;
     ensure!(
@@ -169,13 +220,14 @@ async fn wait_nodes(cluster: &TestCluster, coordinator: usize, worker: usize) ->
         ]
     };
     let all = [rows(0, coordinator), rows(1, worker)].concat();
-    wait_nodes_of(cluster, coordinator, &all).await
+    wait_nodes_in(cluster, coordinator, DATABASE, &all).await
 }
 
 /// Waits until the coordinator's table has these rows (group, member, role) of their groups.
-async fn wait_nodes_of(
+async fn wait_nodes_in(
     cluster: &TestCluster,
     coordinator: usize,
+    database: &str,
     wanted: &[(i32, usize, &str)],
 ) -> Result<()> {
     let port = |member: usize| i32::from(cluster.agents[member].postgres_port);
@@ -188,7 +240,7 @@ async fn wait_nodes_of(
     let what = format!("pg_dist_node to be {wanted:?}");
     wait_until(&what, cluster.timing.recovery(), async || {
         let client =
-            sql::connect_to(cluster.agents[coordinator].postgres_port, DATABASE, "test").await?;
+            sql::connect_to(cluster.agents[coordinator].postgres_port, database, "test").await?;
         let sql = "select groupid, nodeport, noderole from pg_dist_node where groupid = any($1)";
         let rows = client.query(sql, &[&groups]).await?;
         let mut found: Vec<(i32, i32, String)> = rows

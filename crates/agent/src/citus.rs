@@ -1,10 +1,11 @@
 //! Citus support. The leader of a worker group notifies the coordinator of role changes, and the coordinator's leader updates
-//! `pg_dist_node`. [`CitusCoordinator`] decides which updates to make and when.
+//! `pg_dist_node` in each distributed database. [`CitusCoordinator`] decides which updates to make and when.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use primacy_dcs::{ClusterStore, WatchEvent};
 use primacy_ha::citus::{
     Change, CitusCoordinator, CitusEvent, CitusNotification, NodeAddress, NodeRole, NodeRow,
@@ -123,10 +124,11 @@ pub(crate) fn news(body: &Map<String, Value>) -> Result<CitusNotification, Strin
     })
 }
 
-/// The API's handle to the coordinator task.
+/// The API's handle to the coordinator's tasks.
 #[derive(Clone)]
 pub struct CitusHandle {
-    queued: mpsc::Sender<QueuedNotification>,
+    /// One queue for each database.
+    queues: Vec<mpsc::Sender<QueuedNotification>>,
     api_urls: watch::Receiver<Vec<String>>,
 }
 
@@ -136,19 +138,18 @@ struct QueuedNotification {
 }
 
 impl CitusHandle {
-    /// Queues a notification. Waits for its processing only for `before_demote`.
+    /// Queues a notification. Waits until all databases have processed it only for `before_demote`.
     pub(crate) async fn hear(&self, news: CitusNotification) {
-        let timeout = news.timeout;
-        let waits = news.event == CitusEvent::BeforeDemote;
-        let (reply, done) = oneshot::channel();
-        if self
-            .queued
-            .try_send(QueuedNotification { news, reply })
-            .is_err()
-        {
-            tracing::warn!("Citus notification dropped: the queue is full");
-        } else if waits {
-            let _ = tokio::time::timeout(timeout, done).await;
+        let mut replies = Vec::new();
+        for queue in &self.queues {
+            let (news, (reply, done)) = (news.clone(), oneshot::channel());
+            match queue.try_send(QueuedNotification { news, reply }) {
+                Ok(()) => replies.push(done),
+                Err(_) => tracing::warn!("Citus notification dropped: the queue is full"),
+            }
+        }
+        if news.event == CitusEvent::BeforeDemote {
+            let _ = tokio::time::timeout(news.timeout, join_all(replies)).await;
         }
     }
 
@@ -156,7 +157,7 @@ impl CitusHandle {
     #[cfg(test)]
     pub(crate) fn disconnected() -> Self {
         CitusHandle {
-            queued: mpsc::channel(1).0,
+            queues: vec![mpsc::channel(1).0],
             api_urls: watch::channel(Vec::new()).1,
         }
     }
@@ -167,7 +168,7 @@ impl CitusHandle {
     }
 }
 
-/// The task that maintains `pg_dist_node` while this member leads the coordinator group.
+/// The task that maintains `pg_dist_node` of one database while this member leads the coordinator group.
 struct Coordinator {
     /// All groups.
     scope: ClusterStore,
@@ -182,30 +183,55 @@ struct Coordinator {
     last_reply: u64,
 }
 
-/// Starts the coordinator's task; it ends with the agent. `scope` has all groups.
-pub(crate) fn start(
-    scope: ClusterStore,
+/// Prepares a database when this member first runs as the primary, because its name may be new in the configuration. Retries in each
+/// `loop_wait`.
+pub(crate) async fn prepare(
     server: Server,
     database: String,
-    published: watch::Receiver<Arc<StatusSnapshot>>,
+    mut published: watch::Receiver<Arc<StatusSnapshot>>,
+) {
+    while published.wait_for(|it| leads(it)).await.is_ok() {
+        let deadline = Instant::now() + UPDATE_TIMEOUT;
+        let Err(error) = server.prepare_citus(&database, deadline).await else {
+            return;
+        };
+        tracing::error!(
+            "cannot prepare the database {database} for Citus, and will try again: {}",
+            chain(&error)
+        );
+        let loop_wait = published.borrow().global.loop_wait;
+        tokio::time::sleep(loop_wait).await;
+    }
+}
+
+/// Starts the coordinator's tasks, which end with the agent. `scope` has all groups. Each database has a task of its own, so that a lock
+/// or an error in one delays no other.
+pub(crate) fn start(
+    scope: &ClusterStore,
+    server: &Server,
+    databases: &[String],
+    published: &watch::Receiver<Arc<StatusSnapshot>>,
 ) -> CitusHandle {
-    let (sender, queued) = mpsc::channel(QUEUE_CAPACITY);
     let (api_urls, known) = watch::channel(Vec::new());
-    let coordinator = Coordinator {
-        scope,
-        server,
-        database,
-        published,
-        queued,
-        api_urls,
-        plan: CitusCoordinator::default(),
-        session: None,
-        replies: HashMap::new(),
-        last_reply: 0,
-    };
-    tokio::spawn(coordinator.run());
+    let queues = databases.iter().map(|database| {
+        let (sender, queued) = mpsc::channel(QUEUE_CAPACITY);
+        let coordinator = Coordinator {
+            scope: scope.clone(),
+            server: server.clone(),
+            database: database.clone(),
+            published: published.clone(),
+            queued,
+            api_urls: api_urls.clone(),
+            plan: CitusCoordinator::default(),
+            session: None,
+            replies: HashMap::new(),
+            last_reply: 0,
+        };
+        tokio::spawn(coordinator.run());
+        sender
+    });
     CitusHandle {
-        queued: sender,
+        queues: queues.collect(),
         api_urls: known,
     }
 }
@@ -313,7 +339,8 @@ impl Coordinator {
             Ok(outcome) => outcome,
             Err(error) => {
                 let group = work.group;
-                tracing::error!("pg_dist_node, group {group}: {}", chain(&error));
+                let problem = format!("database {}: {}", self.database, chain(&error));
+                tracing::error!("pg_dist_node, group {group}: {problem}");
                 Outcome::Failed
             }
         }

@@ -44,7 +44,11 @@ pub(crate) fn local(
         remove_on_divergence: postgresql.remove_data_directory_on_diverged_timelines,
         watchdog: config.watchdog.clone(),
         fence_required,
-        citus_database: config.citus.as_ref().map(|citus| citus.database.clone()),
+        citus_databases: config
+            .citus
+            .iter()
+            .flat_map(|it| it.databases.clone())
+            .collect(),
         takeover_method,
     }
 }
@@ -173,8 +177,8 @@ pub(crate) fn server(
     settings.umask = umask;
     settings.citus = config.citus.as_ref().map(|citus| {
         let address = || ConnUrl::parse(&conn_url(&section.connect_address, section));
-        postgres::CitusDatabase {
-            name: citus.database.clone(),
+        postgres::CitusSettings {
+            databases: citus.databases.clone(),
             coordinator: (citus.group == CitusGroup::COORDINATOR)
                 .then(address)
                 .flatten()

@@ -210,11 +210,7 @@ fn from_dynamic(dynamic: &Map, warnings: &mut Vec<Warning>) -> Map {
 fn overlay_local(tree: &mut Map, local: &Map) -> Result<(), ConfigError> {
     for (key, value) in local {
         match (key.as_str(), value) {
-            ("citus", value) => {
-                if local::citus(value).is_some() {
-                    tree.insert("citus".into(), value.clone());
-                }
-            }
+            ("citus", value) if matches!(local::Citus::parse(Some(value)), Ok(None)) => {}
             ("postgresql", Value::Object(own)) => overlay_postgresql(tree, own)?,
             (key, _) if tree.contains_key(key) => {}
             (key, value) => {
@@ -369,7 +365,7 @@ impl ClientConfig {
             } else {
                 None
             },
-            citus: root.get("citus").and_then(local::citus),
+            citus: local::Citus::parse(root.get("citus"))?,
             tree: local.clone(),
         })
     }

@@ -137,6 +137,8 @@ pub struct StandbyCluster {
     pub port: Option<String>,
     /// Slot to use on the remote side, as configured. `None`: no slot.
     pub primary_slot_name: Option<String>,
+    /// The name with which a member streams from the remote primary. `None`: its own.
+    pub application_name: Option<String>,
     /// Clone methods of all members; empty: `basebackup`.
     pub create_replica_methods: Vec<String>,
     /// Overrides `recovery_conf` on all members.
@@ -572,6 +574,7 @@ impl StandbyCluster {
             host: text("host"),
             port,
             primary_slot_name: text("primary_slot_name"),
+            application_name: text("application_name"),
             create_replica_methods: methods,
             restore_command: text("restore_command"),
             archive_cleanup_command: text("archive_cleanup_command"),

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::command_line;
-use crate::local::{self, STORES};
+use crate::local::STORES;
 use crate::parameters::values::is_recovery_parameter;
 use crate::scalar::{parse_bool, truthy};
 use crate::settings::{self, Kind, Layer, TakesEffect};
@@ -46,15 +46,6 @@ pub(crate) fn of_member(tree: &Map, warnings: &mut Vec<Warning>) {
         );
     }
     warn.belongs_under(tree, "", "postgresql", &of_postgresql());
-    if tree
-        .get("citus")
-        .is_some_and(|value| truthy(value) && local::citus(value).is_none())
-    {
-        warn.no_effect(
-            "citus",
-            "group must be an integer, without quotes, and database text",
-        );
-    }
     warn.of_no_effect(tree);
     let mut stores = STORES.iter().filter(|store| tree.contains_key(**store));
     if let Some(used) = stores.next() {

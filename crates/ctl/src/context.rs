@@ -223,9 +223,8 @@ impl Context {
 
     /// The Citus group of the configuration, if it is a Citus configuration.
     pub(crate) fn configured_group(&self) -> Option<u32> {
-        let citus = self.tree.get("citus")?;
-        citus.get("database")?.as_str()?;
-        u32::try_from(citus.get("group")?.as_u64()?).ok()
+        let citus = primacy_config::local::Citus::parse(self.tree.get("citus"));
+        Some(citus.ok()??.group.0)
     }
 
     /// The cluster named on the command line, else the one of the configuration.

@@ -275,7 +275,7 @@ fn local(name: &MemberName, report: &PeerReport) -> Local {
         remove_on_divergence: false,
         watchdog: Watchdog::default(),
         fence_required: false,
-        citus_database: None,
+        citus_databases: Vec::new(),
         takeover_method: TakeoverMethod::Unsupported,
     }
 }

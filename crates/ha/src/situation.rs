@@ -94,8 +94,8 @@ pub struct Local {
     pub watchdog: Watchdog,
     /// `fencing.mode` is `required`: this member may not lead without the fence.
     pub fence_required: bool,
-    /// The database that is distributed, in a Citus cluster.
-    pub citus_database: Option<String>,
+    /// The databases that Citus distributes.
+    pub citus_databases: Vec<String>,
     /// How the store replaces a silent leader.
     pub takeover_method: TakeoverMethod,
 }

@@ -194,7 +194,7 @@ impl Server {
         .await
     }
 
-    /// Sets up the new primary in this order: superuser, hook, replication, rewind, and router roles, Citus database. After a custom bootstrap,
+    /// Sets up the new primary in this order: superuser, hook, replication, rewind, and router roles, Citus databases. After a custom bootstrap,
     /// writes the normal configuration files, and restarts the server if `hot_standby` was off.
     pub async fn post_bootstrap(
         &self,
@@ -234,10 +234,12 @@ impl Server {
         }
         drop(connection);
         self.create_router_role(until.deadline).await?;
-        // A custom bootstrap must provide the Citus database itself.
+        // After a custom bootstrap, the agent prepares the Citus databases when it runs as the primary.
         let was_initdb = self.memory(|memory| memory.bootstrap.is_none());
         if was_initdb && let Some(citus) = &settings.citus {
-            self.prepare_citus(citus, until.deadline).await?;
+            for database in &citus.databases {
+                self.prepare_citus(database, until.deadline).await?;
+            }
         }
         self.leave_bootstrap(until).await
     }

@@ -1,16 +1,14 @@
-//! Prepares the database of a new Citus group and maintains `pg_dist_node`. Requires Citus 10 or later.
+//! Prepares the databases of a Citus group and maintains `pg_dist_node`. Requires Citus 10 or later.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::bootstrap::QUIET;
-use crate::settings::{CitusDatabase, Settings};
+use crate::settings::Settings;
 use crate::sql::connection::{Connection, identifier, literal};
 use crate::sql::conninfo::Conninfo;
 use crate::{Error, Server};
-
-const DUPLICATE_DATABASE: &str = "42P04";
 
 /// A row of `pg_dist_node`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,35 +42,39 @@ impl Server {
             .map(CitusSession)
     }
 
-    /// Creates the database and the extension for a new group.
-    pub(crate) async fn prepare_citus(
-        &self,
-        citus: &CitusDatabase,
-        deadline: Instant,
-    ) -> Result<(), Error> {
+    /// Creates what a distributed database is missing: the database itself, the extension, the credentials, and the coordinator's node.
+    /// Its commits wait for no standby, because the next primary repeats the work.
+    pub async fn prepare_citus(&self, database: &str, deadline: Instant) -> Result<(), Error> {
         let settings = self.settings();
-        if citus.name != settings.database {
-            let connection = self.connect(deadline).await?;
-            let sql = format!("CREATE DATABASE {}", identifier(&citus.name));
-            match connection.query(&sql, deadline).await {
-                Err(Error::Refused { code, .. }) if code == DUPLICATE_DATABASE => {}
-                result => drop(result?),
-            }
+        let connection = self.connect(deadline).await?;
+        let sql = format!(
+            "SELECT 1 FROM pg_catalog.pg_database WHERE datname = {}",
+            literal(database)
+        );
+        if connection.query(&sql, deadline).await?.is_empty() {
+            connection.query(QUIET, deadline).await?;
+            let sql = format!("CREATE DATABASE {}", identifier(database));
+            connection.query(&sql, deadline).await?;
         }
-        let CitusSession(connection) = self.citus_session(&citus.name, deadline).await?;
+        let CitusSession(connection) = self.citus_session(database, deadline).await?;
         connection.query(QUIET, deadline).await?;
         let sql = "SET search_path TO \"$user\", public; CREATE EXTENSION IF NOT EXISTS citus";
         connection.query(sql, deadline).await?;
         if let Some(authinfo) = authinfo(&settings) {
             let sql = format!(
-                "INSERT INTO pg_catalog.pg_dist_authinfo VALUES (0, pg_catalog.current_user(), {})",
+                "INSERT INTO pg_catalog.pg_dist_authinfo VALUES (0, pg_catalog.current_user(), {}) ON CONFLICT DO NOTHING",
                 literal(&authinfo)
             );
             connection.query(&sql, deadline).await?;
         }
-        if let Some((host, port)) = &citus.coordinator {
+        if let Some((host, port)) = settings
+            .citus
+            .as_ref()
+            .and_then(|it| it.coordinator.as_ref())
+        {
             let sql = format!(
-                "SELECT pg_catalog.citus_set_coordinator_host({}, {port}, 'primary', 'default')",
+                "SELECT pg_catalog.citus_set_coordinator_host({}, {port}, 'primary', 'default') \
+                 WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_dist_node WHERE groupid = 0 AND noderole = 'primary')",
                 literal(host)
             );
             connection.query(&sql, deadline).await?;

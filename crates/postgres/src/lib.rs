@@ -71,7 +71,7 @@ pub use rewind::{RewindOutcome, RewindSource};
 pub use salvage::{SalvageRequest, Salvaged};
 pub use server::Server;
 pub use settings::{
-    CitusDatabase, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR, Settings,
+    CitusSettings, Credentials, LocalAddress, LoginRole, MAX_MAJOR, MIN_MAJOR, Settings,
 };
 pub use sql::conninfo::{Conninfo, ConninfoError};
 pub use sql::describe::{Description, describe};

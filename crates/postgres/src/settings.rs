@@ -87,8 +87,8 @@ pub struct Settings {
     pub server_log: Option<PathBuf>,
     /// The umask that the agent was started with: mode of files outside the data directory.
     pub umask: u32,
-    /// The Citus database of a new cluster's group.
-    pub citus: Option<CitusDatabase>,
+    /// Set in a Citus cluster.
+    pub citus: Option<CitusSettings>,
 }
 
 impl Settings {
@@ -207,10 +207,11 @@ pub enum LoginRole {
     Rewind,
 }
 
-/// The database that Citus distributes.
+/// What the primary of a Citus group prepares.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CitusDatabase {
-    pub name: String,
+pub struct CitusSettings {
+    /// The distributed databases.
+    pub databases: Vec<String>,
     /// The host and port at which workers reach this server. Set only in the coordinator's group.
     pub coordinator: Option<(String, u16)>,
 }

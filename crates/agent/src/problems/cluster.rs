@@ -147,7 +147,7 @@ pub(super) fn problems(status: &StatusSnapshot, config: &LocalConfig) -> Vec<Pro
             report(ProblemKind::LeaderTtl, name, text);
         }
     }
-    let citus = config.citus.as_ref().map(|it| it.database.as_str());
+    let citus = config.citus.as_ref().map_or(&[][..], |it| &it.databases);
     // With `use_slots` off, the operator manages the slots. A standby drops those that it does not need.
     let manages_slots = status.global.use_slots && cluster.is_led_by(name);
     for slot in observed_slots(status) {

@@ -90,10 +90,11 @@ pub(super) async fn serve(
     let (requests, request_queue) = mpsc::channel(REQUESTS_MAX);
     let (published, snapshots) = watch::channel(Arc::new(first_snapshot(&configuration, look)));
     let coordinates = |citus: &&Citus| citus.group == CitusGroup::COORDINATOR;
-    let citus = config.citus.as_ref().filter(coordinates).map(|citus| {
-        let (server, database) = (server.clone(), citus.database.clone());
-        citus::start(scope.clone(), server, database, snapshots.clone())
-    });
+    let citus = config.citus.as_ref().filter(coordinates);
+    let citus = citus.map(|it| citus::start(&scope, &server, &it.databases, &snapshots));
+    for database in config.citus.iter().flat_map(|it| it.databases.clone()) {
+        tokio::spawn(citus::prepare(server.clone(), database, snapshots.clone()));
+    }
     let worker = group.filter(|group| *group != CitusGroup::COORDINATOR);
     let coordinator_group = worker.map(|_| scope.in_group(CitusGroup::COORDINATOR));
     let (contact, standbys) = (SharedContact::default(), SharedStandbys::default());

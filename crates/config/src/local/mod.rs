@@ -1,6 +1,7 @@
 //! The typed settings of one member.
 
 mod bootstrap;
+mod citus;
 mod consul;
 mod dcs;
 mod fencing;
@@ -15,10 +16,11 @@ mod tool_options;
 mod watchdog;
 mod zookeeper;
 
-use primacy_model::{CitusGroup, MemberName, Tags};
+use primacy_model::{MemberName, Tags};
 use serde_json::Value;
 
 pub use bootstrap::Bootstrap;
+pub use citus::Citus;
 pub use consul::{ConsulSection, ServiceSettings};
 pub use dcs::STORES;
 pub use dcs::{DcsSection, EtcdSection, EtcdVerification, RaftSection, RaftTimings, RaftTls};
@@ -71,14 +73,6 @@ pub struct LocalConfig {
     pub citus: Option<Citus>,
 }
 
-/// The `citus` section.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Citus {
-    pub group: CitusGroup,
-    /// The database that is distributed.
-    pub database: String,
-}
-
 /// The value of `synchronous_standby_names` that blocks commits while strict mode has no synchronous standby. No member may have this name.
 pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
@@ -110,7 +104,7 @@ impl LocalConfig {
             journal: Journal::parse(root)?,
             notify: Notify::parse(root, warnings),
             dcs: DcsSection::parse(root).inspect(|dcs| warnings.extend(dcs.weak_verification()))?,
-            citus: root.get("citus").and_then(citus),
+            citus: Citus::parse(root.get("citus"))?,
         })
     }
 }
@@ -162,14 +156,6 @@ fn tags(value: &Value, warnings: &mut Vec<Warning>) -> Tags {
         }
     }
     tags
-}
-
-/// Parses the `citus` section. Returns `None` unless both `group` and `database` have the right type.
-pub(crate) fn citus(value: &Value) -> Option<Citus> {
-    Some(Citus {
-        group: CitusGroup(value.get("group")?.as_u64()?.try_into().ok()?),
-        database: value.get("database")?.as_str()?.to_owned(),
-    })
 }
 
 /// A value that is not text counts as absent, because files of earlier releases may use this key for something else.

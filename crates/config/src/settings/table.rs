@@ -179,6 +179,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Command with which all members fetch WAL from the archive.";
             "primary_slot_name" Text, Unset, Live =>
                 "Replication slot on the remote primary. Without a slot, the remote primary may remove WAL that this cluster still needs.";
+            "application_name" Text, Like("the member's name"), Live =>
+                "Value of `application_name` with which a member streams from the remote primary. The remote primary can list it in `synchronous_standby_names`, whichever member is the standby leader.";
             "create_replica_methods" TEXTS, Like("`[basebackup]`"), Live =>
                 "Methods for cloning a member of the standby cluster. They are used instead of `postgresql.create_replica_methods`.";
             "archive_cleanup_command" Text, Unset, Live =>
@@ -836,7 +838,9 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Patroni,
         sections: &[("citus", "CITUS_")],
         settings: settings! {
-            "database" Text, Required, AgentRestart, Env => "Name of the database that Citus distributes.";
+            "database" Text, OneOf, AgentRestart, Env => "Name of the database that Citus distributes. Set either this or `databases`, but not both.";
+            "databases" TEXTS, OneOf, AgentRestart, Env =>
+                "Names of the databases that Citus distributes. The primary of each group creates a missing database and the extension in it. Removing a name drops nothing.";
             "group" IntegerIn(0, i64::MAX), Required, AgentRestart, Env =>
                 "Number of the member's Citus group, written without quotes. The coordinator's group has the number 0.";
         },

@@ -79,7 +79,8 @@ pub fn with_defaults(local: &Value) -> Value {
 }
 
 /// Tags of which a member has at most one.
-const EXCLUSIVE: [(&str, &str); 2] = [
+const EXCLUSIVE: [(&str, &str); 3] = [
+    ("database", "databases"),
     ("nofailover", "failover_priority"),
     ("nosync", "sync_priority"),
 ];

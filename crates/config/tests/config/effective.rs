@@ -492,13 +492,7 @@ fn a_citus_cluster_begins_in_quorum_mode() {
             json!({"dcs": {"synchronous_mode": true}}),
             Some(json!(true)),
         ),
-        // An invalid section is ignored.
-        (
-            &json!({"group": "0", "database": "citus"}),
-            json!({"dcs": {}}),
-            None,
-        ),
-        (&json!({"group": 0}), json!({"dcs": {}}), None),
+        (&json!({}), json!({"dcs": {}}), None),
     ] {
         let given = local(json!({"citus": citus, "bootstrap": bootstrap}));
         let dcs = build(&given, json!({})).local.bootstrap.unwrap().dcs;

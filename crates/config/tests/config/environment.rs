@@ -116,6 +116,7 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
     ),
     ("int", "citus.", "CITUS_", "GROUP"),
     ("text", "citus.", "CITUS_", "DATABASE"),
+    ("list", "citus.", "CITUS_", "DATABASES"),
     (
         "text",
         "consul.",

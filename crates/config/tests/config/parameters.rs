@@ -316,7 +316,7 @@ fn citus_needs_its_library() {
     );
     effective.local.citus = Some(Citus {
         group: CitusGroup(0),
-        database: "db".into(),
+        databases: vec!["db".into()],
     });
     let written = server_parameters(&effective, 150_018, None, &Managed::default());
     assert_eq!(
@@ -355,7 +355,7 @@ fn citus_reaches_the_server_as_the_agent_does() {
         let mut effective = effective(postgresql.clone(), json!({}));
         effective.local.citus = Some(Citus {
             group: CitusGroup(0),
-            database: "db".into(),
+            databases: vec!["db".into()],
         });
         let written = server_parameters(&effective, 150_018, None, &Managed::default());
         assert_eq!(

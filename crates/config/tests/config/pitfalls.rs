@@ -115,10 +115,6 @@ fn settings_of_a_member_that_do_nothing() {
             "pg_hba has no effect: it belongs under postgresql",
         ),
         (
-            json!({"citus": {"group": "0", "database": "d"}}),
-            "citus has no effect: group must be an integer",
-        ),
-        (
             json!({"etcd3": null, "raft": {"connection_retry_time": 5, "min_timeout": 0.4}}),
             "raft.connection_retry_time has no effect: a lost connection is opened again",
         ),

@@ -8,7 +8,7 @@ use crate::world::{CONFIG, World};
 /// Two groups, of two members each; the configuration is that of a member of the second.
 async fn two_groups() -> World {
     let world = World::empty().await;
-    let config = format!("{CONFIG}citus: {{group: 1, database: postgres}}\n");
+    let config = format!("{CONFIG}citus: {{group: 1, databases: [postgres, app]}}\n");
     std::fs::write(world.directory.path().join("config.yml"), config).unwrap();
     for group in [0, 1] {
         world

@@ -82,8 +82,8 @@ impl Job {
     }
 }
 
-/// Returns whether Citus created this slot to move or split a shard of the database `of`. Only Citus may drop such a slot.
-pub(crate) fn is_own_slot(name: &str, kind: &SlotKind, of: &str) -> bool {
+/// Returns whether Citus created this slot to move or split a shard of one of these databases. Only Citus may drop such a slot.
+pub(crate) fn is_own_slot(name: &str, kind: &SlotKind, databases: &[String]) -> bool {
     let SlotKind::Logical { database, plugin } = kind else {
         return false;
     };
@@ -96,7 +96,7 @@ pub(crate) fn is_own_slot(name: &str, kind: &SlotKind, of: &str) -> bool {
         text.starts_with(|first: char| ('1'..='9').contains(&first))
             && text.bytes().all(|byte| byte.is_ascii_digit())
     };
-    database == of
+    databases.contains(database)
         && numbers.is_some_and(|numbers| {
             let numbers: Vec<&str> = numbers.split('_').collect();
             (2..=3).contains(&numbers.len()) && numbers.into_iter().all(is_number)
@@ -185,8 +185,15 @@ mod tests {
             ("citus_shard_move_slot_1_2", SlotKind::Physical, false),
             ("mine", logical("pgoutput"), false),
         ] {
-            assert_eq!(is_own_slot(name, &kind, "app"), expected, "{name} {kind:?}");
-            assert!(!is_own_slot(name, &kind, "other"), "{name} {kind:?}");
+            assert_eq!(
+                is_own_slot(name, &kind, &["other".into(), "app".into()]),
+                expected,
+                "{name} {kind:?}"
+            );
+            assert!(
+                !is_own_slot(name, &kind, &["other".into()]),
+                "{name} {kind:?}"
+            );
         }
     }
 }

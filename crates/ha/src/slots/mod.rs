@@ -66,11 +66,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
 fn is_ignored(s: &Situation<'_>, slot: &ReplicationSlot) -> bool {
     let configured = &s.global.ignore_slots;
     let is_primary = s.wal().is_some_and(|wal| wal.is_primary());
-    let citus = s.local.citus_database.as_ref().filter(|_| is_primary);
     configured
         .iter()
         .any(|matcher| matcher.matches(&slot.name, &slot.kind))
-        || citus.is_some_and(|database| is_own_slot(&slot.name, &slot.kind, database))
+        || is_primary && is_own_slot(&slot.name, &slot.kind, &s.local.citus_databases)
 }
 
 fn others_lead(cluster: &Cluster, me: &MemberName) -> bool {

@@ -18,7 +18,7 @@ pub fn is_unknown_slot(
     slot: &ReplicationSlot,
     cluster: &Cluster,
     global: &GlobalConfig,
-    citus_database: Option<&str>,
+    citus_databases: &[String],
 ) -> bool {
     let (name, kind) = (&slot.name, &slot.kind);
     let mut members = cluster.members.iter();
@@ -26,7 +26,7 @@ pub fn is_unknown_slot(
         || cluster.status.retain_slots.contains(name)
         || members.any(|it| slot_name(&it.name) == *name)
         || global.ignore_slots.iter().any(|it| it.matches(name, kind))
-        || citus_database.is_some_and(|database| is_own_slot(name, kind, database))
+        || is_own_slot(name, kind, citus_databases)
         || slot.failover
         || is_for_table_copy(slot);
     !is_known
@@ -80,7 +80,7 @@ impl Machine {
             return;
         }
         for slot in existing {
-            let (name, citus) = (&slot.name, self.local.citus_database.as_deref());
+            let (name, citus) = (&slot.name, &self.local.citus_databases);
             let is_known = !is_unknown_slot(slot, cluster, global, citus)
                 || self.server.foreign_slots.contains(name);
             // A consumer that polls with SQL is rarely seen active, but it moves the slot.

@@ -72,7 +72,7 @@ impl World {
                 remove_on_divergence: false,
                 watchdog: Default::default(),
                 fence_required: false,
-                citus_database: None,
+                citus_databases: Vec::new(),
                 takeover_method: TakeoverMethod::Transaction,
             },
             global: GlobalConfig {

@@ -210,7 +210,7 @@ impl Node {
             proxy_url: None,
             watchdog: self.watchdog.clone(),
             fence_required: self.fence_required,
-            citus_database: None,
+            citus_databases: Vec::new(),
             takeover_method: self.takeover_method,
             may_bootstrap: true,
             custom_bootstrap: false,

@@ -15,7 +15,7 @@ CREATE TABLE citus.pg_dist_node (
 );
 CREATE UNIQUE INDEX one_primary ON citus.pg_dist_node (groupid) WHERE noderole = 'primary';
 
-CREATE TABLE citus.pg_dist_authinfo (nodeid int, rolename name, authinfo text);
+CREATE TABLE citus.pg_dist_authinfo (nodeid int, rolename name, authinfo text, UNIQUE (nodeid, rolename));
 
 ALTER TABLE citus.pg_dist_node SET SCHEMA pg_catalog;
 ALTER TABLE citus.pg_dist_authinfo SET SCHEMA pg_catalog;

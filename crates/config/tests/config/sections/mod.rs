@@ -84,14 +84,14 @@ fn top_level_settings() {
             |c| show(&c.citus),
             "None",
             json!({"group": 1, "database": "d"}),
-            r#"Some(Citus { group: CitusGroup(1), database: "d" })"#,
+            r#"Some(Citus { group: CitusGroup(1), databases: ["d"] })"#,
         ),
         (
             "citus",
             |c| show(&c.citus),
             "None",
-            json!({"group": "1", "database": "d"}),
-            "None",
+            json!({"group": 1, "databases": ["d", "e"]}),
+            r#"Some(Citus { group: CitusGroup(1), databases: ["d", "e"] })"#,
         ),
     ]);
 }

@@ -18,6 +18,7 @@ fn standby_cluster() -> StandbyCluster {
         create_replica_methods: Vec::new(),
         restore_command: None,
         archive_cleanup_command: None,
+        application_name: None,
         recovery_min_apply_delay: None,
     }
 }
@@ -390,7 +391,7 @@ fn slots_change_drops_unneeded_slots() {
         (
             "not those that Citus made in its database",
             vec![logical("citus_shard_move_slot_1_2"), logical("citus_mine")],
-            |w| w.local.citus_database = Some("app".into()),
+            |w| w.local.citus_databases = vec!["other".into(), "app".into()],
             &["-citus_mine"],
         ),
         (
