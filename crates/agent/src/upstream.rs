@@ -27,7 +27,11 @@ pub(crate) fn recovery_target(upstream: &Upstream, context: &RecoveryContext) ->
             primary: remote.connection.as_ref().map(|connection| {
                 let several = connection.host.contains(',') && remote.slot.is_some();
                 let attributes = if several { "read-write" } else { "" };
-                conninfo(connection).with("target_session_attrs", attributes)
+                let section = context.standby_cluster.as_ref();
+                let name = section.and_then(|it| it.application_name.as_deref());
+                conninfo(connection)
+                    .with("target_session_attrs", attributes)
+                    .with("application_name", name.unwrap_or_default())
             }),
             slot: remote.slot.clone(),
             ..RecoveryTarget::default()

@@ -213,6 +213,7 @@ fn remote_primary(context: &Context) -> Result<Map<String, Value>, Failure> {
         ("host", "host"),
         ("port", "port"),
         ("primary-slot-name", "primary_slot_name"),
+        ("application-name", "application_name"),
         ("restore-command", "restore_command"),
     ] {
         let Some(text) = options.text(option).filter(|text| !text.is_empty()) else {

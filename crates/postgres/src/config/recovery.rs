@@ -189,7 +189,7 @@ fn unquote(value: &str) -> String {
 /// The upstream of a standby.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RecoveryTarget {
-    /// Host, port, database, and optionally `target_session_attrs`. The user, password file, TLS settings, and `application_name` are added
+    /// Host, port, database, and optionally `target_session_attrs` and `application_name`. The user, password file, and TLS settings are added
     /// later. With `None`, the standby reads only the archive.
     pub primary: Option<Conninfo>,
     /// Slot on the source.

@@ -163,7 +163,7 @@ impl Conninfo {
         self
     }
 
-    /// Returns the `primary_conninfo` with which this member connects to this upstream.
+    /// Returns the `primary_conninfo` with which this member connects to this upstream, by default under its own name.
     pub(crate) fn primary_conninfo(&self, settings: &Settings, major: u32) -> Self {
         let mut conninfo = self.clone();
         for (keyword, value) in [
@@ -183,7 +183,9 @@ impl Conninfo {
         {
             conninfo.set("sslmode", "verify-full");
         }
-        conninfo.set("application_name", &settings.name);
+        if conninfo.get("application_name").is_none() {
+            conninfo.set("application_name", &settings.name);
+        }
         conninfo.set(
             "krbsrvname",
             settings.krbsrvname.as_deref().unwrap_or_default(),
