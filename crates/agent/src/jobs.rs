@@ -27,6 +27,7 @@ use crate::routers::PlannedDrain;
 use crate::salvage::Salvager;
 use crate::upgrade::{self, Upgrader};
 use crate::upstream::{RecoveryContext, conninfo, recovery_target};
+use crate::wakeup::Wakeups;
 use crate::{clock, slots};
 
 /// Maximum time for a base backup or a rewind, which may take days on a very large cluster. An operator can cancel it earlier.
@@ -72,6 +73,7 @@ pub(crate) struct JobContext {
     pub(crate) post_bootstrap: Option<String>,
     /// Set only in a worker group of a Citus cluster.
     pub(crate) coordinator: Option<CoordinatorClient>,
+    pub(crate) wakeups: Wakeups,
     /// Set only if the stop within the job is planned.
     pub(crate) drain: Option<PlannedDrain>,
     pub(crate) fence: FenceRegistration,
@@ -144,7 +146,13 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                     return Ok(JobReport::Cancelled);
                 }
             }
-            create_replica(context, request).await
+            let report = create_replica(context, request).await?;
+            // Scripts match this text of Patroni's.
+            match source {
+                Some(source) => tracing::info!("bootstrapped from {source}"),
+                None => tracing::info!("bootstrapped (without leader)"),
+            }
+            Ok(report)
         }
         Job::Start { upstream } => start_standby(context, upstream).await,
         Job::StartPrimary { timeout } => Ok(started(start(context, None, Some(*timeout)).await?)),
@@ -550,6 +558,7 @@ async fn promote(context: &JobContext, job: &Job) -> Result<JobReport, postgres:
         return Ok(JobReport::Cancelled);
     }
     server.promote(within(PROMOTION_TIMEOUT)).await?;
+    context.wakeups.send();
     tokio::spawn(finish_promotion(server.clone(), context.lease.clone()));
     if !context.may_skip_archive {
         return Ok(JobReport::Done);
@@ -690,6 +699,7 @@ mod tests {
             bootstrap_pg_hba: Vec::new(),
             post_bootstrap: None,
             coordinator: None,
+            wakeups: Wakeups::default(),
             drain: None,
             fence: FenceRegistration::without_fence(),
         };

@@ -44,6 +44,7 @@ mod transient;
 mod upgrade;
 mod upstream;
 mod votes;
+mod wakeup;
 mod watchdog;
 mod witness;
 

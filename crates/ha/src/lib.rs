@@ -71,6 +71,7 @@ pub use operation::other_scope::{becomes_primary, rival};
 pub use operation::state::{PendingOperation, Shutdown};
 pub use promotion::{PROMOTION_WAKE_INTERVAL, ends_promotion_blockers};
 pub use race::state::{PeerReport, Peers, RaceProgress};
+pub use race::wakeup::members_to_wake;
 pub use replay::{Replay, ReplayMeter, ReplayRates};
 pub use replication::state::SyncProgress;
 pub use rewind::state::{Divergence, RewindState};

@@ -1,4 +1,4 @@
-//! The REST API, compatible with Patroni 4.1: health checks, status documents, and operations.
+//! The REST API, compatible with Patroni 5.0: health checks, status documents, and operations.
 //!
 //! [`route`] selects the handler, [`access`] authorizes the caller, the handler returns an [`answer::Answer`], and [`server`] sends it.
 //! Handlers read the published snapshot and send requests to the HA loop; they share no other state with it. The logic is in pure
@@ -292,6 +292,7 @@ impl Api {
             Route::Restart => self.restart(optional(body).await?).await,
             Route::Reinitialize => self.reinitialize(optional(body).await?).await,
             Route::Reload => self.reload().await,
+            Route::WakeUp => self.wake_up().await,
             Route::PostFailsafe => self.post_failsafe(headers, body).await,
             Route::Pulse => Ok(Answer::json(200, self.contact.document(&self.published()))),
             Route::Seal => self.seal(required(body).await?).await,

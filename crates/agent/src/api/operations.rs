@@ -37,6 +37,11 @@ impl Api {
         Ok(Answer::text(202, "reload scheduled"))
     }
 
+    pub(super) async fn wake_up(&self) -> Result<Answer, Answer> {
+        self.send(Request::WakeUp).await?;
+        Ok(Answer::text(200, "OK"))
+    }
+
     /// `POST /reinitialize`. A field that is no boolean counts as false.
     pub(super) async fn reinitialize(&self, body: Map<String, Value>) -> Result<Answer, Answer> {
         let flag = |key: &str| body.get(key).and_then(parse_bool).unwrap_or(false);

@@ -27,6 +27,8 @@ pub(crate) enum Route {
     Restart,
     Reinitialize,
     Reload,
+    /// A new leader asks for a pass of the HA loop.
+    WakeUp,
     PostFailsafe,
     /// Only in Primacy: this member's contact with the leader.
     Pulse,
@@ -87,6 +89,7 @@ impl Route {
             ("POST", "restart") => Route::Restart,
             ("POST", "reinitialize") => Route::Reinitialize,
             ("POST", "reload") => Route::Reload,
+            ("POST", "wakeup") => Route::WakeUp,
             ("POST", "failsafe") => Route::PostFailsafe,
             ("POST", "seal") => Route::Seal,
             ("GET", "lease") => Route::Lease,
@@ -119,7 +122,7 @@ impl Route {
             Check | PatchConfig | PutConfig | Failover | Switchover | Restart | Reinitialize
             | Reload | PostFailsafe | Seal | Kill | Sigterm | Multi | DeleteRestart
             | DeleteSwitchover | Routing | Sessions | Checkpoint | Upgrade | UpgradeCheck
-            | UpgradeFiles | TestNotification => true,
+            | UpgradeFiles | TestNotification | WakeUp => true,
         }
     }
 }
@@ -180,6 +183,7 @@ mod tests {
             ("GET", "/restart", Route::Health),
             ("GET", "/Cluster", Route::Health),
             ("POST", "/mpp", Route::Multi),
+            ("POST", "/wakeup", Route::WakeUp),
             ("POST", "/primary", Route::Unsupported),
             ("PUT", "/config/x", Route::PutConfig),
             ("DELETE", "/config", Route::Unsupported),

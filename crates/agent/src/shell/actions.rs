@@ -29,6 +29,7 @@ use crate::routers::PlannedDrain;
 use crate::salvage::Salvager;
 use crate::steps::{self, StepContext};
 use crate::upstream::RecoveryContext;
+use crate::wakeup::Wakeups;
 use crate::watchdog::{self};
 use crate::{clock, failsafe, overload, seal, slots, upgrade};
 
@@ -476,6 +477,9 @@ impl Shell {
                 .unwrap_or_default(),
             post_bootstrap: bootstrap.and_then(|section| section.post_bootstrap.clone()),
             coordinator: self.coordinator(),
+            wakeups: (self.machine.view())
+                .map(|(view, _)| Wakeups::new(&self.peers, view, &effective.local.name))
+                .unwrap_or_default(),
             drain: drain_timeout.map(|timeout| PlannedDrain {
                 routers: self.outputs.routers.clone(),
                 timeout,

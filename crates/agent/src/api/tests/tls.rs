@@ -239,6 +239,7 @@ async fn certificates_are_needed_by_mode_and_request() {
         (Method::POST, "/failsafe", 502),
         (Method::POST, "/sigterm", 202),
         (Method::POST, "/citus", 411),
+        (Method::POST, "/wakeup", 200),
         (Method::POST, "/mpp", 411),
         (Method::DELETE, "/restart", 404),
         (Method::DELETE, "/switchover", 404),
