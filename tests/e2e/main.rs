@@ -90,6 +90,7 @@ mod silent_primary;
 mod sites;
 mod slots;
 mod standby_cluster;
+mod standby_leader;
 mod stop_agent;
 mod store_faults;
 mod store_members;

@@ -182,6 +182,8 @@ pub struct WalStatus {
     pub replayed_timestamp: Option<Timestamp>,
     /// `replayed_timestamp` as PostgreSQL printed it.
     pub replayed_timestamp_text: Option<String>,
+    /// Recovery: the hosts and ports in `primary_conninfo`, which are none if it is empty. `None` if it cannot be parsed.
+    pub upstream: Option<Vec<(String, u16)>>,
     /// Recovery: the walreceiver, when it runs.
     pub receiver: Option<WalReceiver>,
     /// Recovery without a walreceiver: the timeline that is replayed.

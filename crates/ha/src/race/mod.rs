@@ -4,6 +4,7 @@ mod comparison;
 mod former_leader;
 pub(crate) mod members;
 pub(crate) mod new_store;
+mod paused_standby_leader;
 pub(crate) mod position;
 mod request;
 pub(crate) mod state;
@@ -11,6 +12,7 @@ pub(crate) mod state;
 mod tests;
 mod unmanaged_primary;
 pub(crate) mod votes;
+pub(crate) mod wakeup;
 
 use std::time::Duration;
 
@@ -235,7 +237,15 @@ fn is_healthiest(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Rul
         return Ok(true);
     }
     if s.global.pause {
-        return no(Rule::RacePaused, "paused: replicas do not race".into());
+        if paused_standby_leader::is_in_place(s, cluster) {
+            why.record(
+                Rule::RacePaused,
+                "paused, but I already follow the remote primary",
+            );
+            return Ok(!has_obstacle(s, cluster, Scope::Standby, why));
+        }
+        why.record(Rule::RacePaused, "paused: replicas do not race");
+        return Ok(false);
     }
     if has_obstacle(s, cluster, Scope::Standby, why) {
         return Ok(false);

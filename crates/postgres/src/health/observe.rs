@@ -22,7 +22,7 @@ use crate::data::wal_marker::WalMarker;
 use crate::process::postmaster::ListenAddresses;
 use crate::process::{foreign_start, postmaster};
 use crate::promoting::AWAITS_READER;
-use crate::{CommandError, Error, Server, Settings, archive, promoting, restore};
+use crate::{CommandError, Conninfo, Error, Server, Settings, archive, promoting, restore};
 
 /// Maximum time to read a few small files, some of which are on other disks than the data. No decision may wait longer for them.
 const COMPARISON_TIMEOUT: Duration = Duration::from_millis(500);
@@ -391,6 +391,7 @@ fn status_query(major: u32, slots: bool) -> String {
          'receiver', (SELECT row_to_json(w) FROM (SELECT status, received_tli, \
              {written}::text AS written, latest_end_lsn::text, sender_host, sender_port, slot_name, \
              conninfo FROM pg_stat_get_wal_receiver() WHERE pid IS NOT NULL) w), \
+         'upstream', CASE WHEN r.recovery THEN current_setting('primary_conninfo') END, \
          'target_timeline', CASE WHEN r.recovery THEN current_setting('recovery_target_timeline') END, \
          'restore_command', current_setting('restore_command'), \
          'sync_replication_slots', current_setting('sync_replication_slots', true) = 'on', \
@@ -439,6 +440,12 @@ pub(crate) fn parse_status(json: &Value) -> WalStatus {
         replay_paused: json["paused"].as_bool().unwrap_or_default(),
         replayed_timestamp: time(&json["replayed"]),
         replayed_timestamp_text: json["replayed_text"].as_str().map(str::to_owned),
+        upstream: json["upstream"]
+            .as_str()
+            .and_then(|text| match text.trim() {
+                "" => Some(Vec::new()),
+                text => Some(text.parse::<Conninfo>().ok()?.addresses()),
+            }),
         receiver: receiver.map(parse_receiver),
         replay_timeline: None,
         fixed_timeline: text(&json["target_timeline"])
