@@ -46,8 +46,10 @@ pub fn leader(cluster: &Cluster) -> Option<Member> {
 
 /// The members of a role, in the order of the store.
 pub fn of_role(cluster: &Cluster, wanted: RoleFilter) -> Vec<Member> {
-    let leader_unless =
-        |role: Role| leader(cluster).filter(|leader| leader.data.role != Some(role));
+    // During its promotion, the leader is neither the primary nor a standby leader.
+    let leader_unless = |role: Role| {
+        leader(cluster).filter(|it| ![Some(role), Some(Role::Promoted)].contains(&it.data.role))
+    };
     match wanted {
         RoleFilter::Leader => leader(cluster).into_iter().collect(),
         RoleFilter::Primary => leader_unless(Role::StandbyLeader).into_iter().collect(),

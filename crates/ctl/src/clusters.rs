@@ -47,17 +47,6 @@ impl Clusters {
         }
     }
 
-    pub(crate) fn retain_members(&mut self, is_kept: impl Fn(&Member) -> bool) {
-        match self {
-            Clusters::One(cluster) => cluster.members.retain(is_kept),
-            Clusters::Groups(groups) => {
-                for (_, group) in groups {
-                    group.members.retain(&is_kept);
-                }
-            }
-        }
-    }
-
     /// The members of a role, the coordinator's first.
     pub(crate) fn of_role(&self, wanted: RoleFilter) -> Vec<Member> {
         match self {

@@ -189,6 +189,8 @@ fn scheduled_switchover(cluster: &Cluster) -> Option<Value> {
     }
     if let Some(candidate) = &request.candidate {
         map.insert("to".into(), json!(candidate));
+    } else if let Some(site) = &request.site {
+        map.insert("to".into(), json!(format!("site {site}")));
     }
     if let Some(site) = &request.site {
         map.insert("site".into(), json!(site));
@@ -441,6 +443,15 @@ mod tests {
             let shown = &cluster_document(&cluster, "demo")["scheduled_switchover"];
             assert_eq!(*shown, json!({"at": expected, "from": "pg0"}));
         }
+    }
+
+    #[test]
+    fn a_schedule_without_a_candidate_leads_to_its_site() {
+        let mut cluster = demo();
+        let key = json!({"leader": "pg0", "site": "b", "scheduled_at": "2040-01-01 10:00+01"});
+        cluster.failover = FailoverRequest::parse(&key.to_string(), V);
+        let shown = &cluster_document(&cluster, "demo")["scheduled_switchover"];
+        assert_eq!([&shown["to"], &shown["site"]], ["site b", "b"]);
     }
 
     /// The document has exactly the fields that the member key has, in a fixed order.

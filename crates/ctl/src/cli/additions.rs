@@ -69,7 +69,6 @@ fn options(command: &str) -> Vec<Arg> {
             ),
         ],
         "failover" => vec![
-            option("site", None, "Accept only a candidate in this availability zone"),
             flag(
                 "dry-run",
                 "Show what the failover would lose, and change nothing",

@@ -444,6 +444,7 @@ fn arguments(command: &str) -> Vec<Arg> {
             option("port", None, "Port of the remote node").value_name("INTEGER"),
             option("restore-command", None, "Command to restore WAL records from the remote primary"),
             option("primary-slot-name", None, "Name of the slot on the remote node to use for replication"),
+            option("application-name", None, "Value of application_name with which the standby leader streams from the remote node"),
             force(),
         ],
         "promote-cluster" => vec![cluster(), force()],
@@ -489,7 +490,13 @@ fn arguments(command: &str) -> Vec<Arg> {
             force(),
             group(),
         ],
-        "failover" => vec![cluster(), option("candidate", None, "The name of the candidate"), force(), group()],
+        "failover" => vec![
+            cluster(),
+            option("candidate", None, "The name of the candidate"),
+            option("site", None, "Accept only a candidate in this availability zone"),
+            force(),
+            group(),
+        ],
         "switchover" => vec![
             cluster(),
             option("leader", None, "The name of the current leader").visible_alias("primary"),

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::clusters::Clusters;
 use crate::context::Context;
-use crate::render::{Format, Style, member_table};
+use crate::render::{Format, Style, site_table};
 use crate::schedule::timestamp;
 use crate::{Failure, Program};
 
@@ -72,13 +72,11 @@ async fn show(
     style: Style,
 ) -> Result<(), Failure> {
     let extended = context.options.is_set("extended");
-    let mut clusters = Clusters::read(context, remote, target).await?;
+    let clusters = Clusters::read(context, remote, target).await?;
     super::strict::require_cluster(context, target, clusters.main());
     let (verdict, problems) = (clusters.main().verdict().cloned(), clusters.problems());
-    if let Some(site) = context.options.text("site") {
-        clusters.retain_members(|it| it.data.site.as_deref() == Some(site));
-    }
-    let table = member_table(&target.scope, clusters.view(target), extended, style);
+    let site = context.options.text("site");
+    let table = site_table(&target.scope, clusters.view(target), extended, style, site);
     context.console.write(&table)?;
     if !matches!(style, Style::List(Format::Pretty) | Style::Topology) {
         return Ok(());

@@ -42,6 +42,17 @@ const REASON_WIDTH: usize = 50;
 /// Draws the member table with its title and footer. `extended` shows the columns about restarts and
 /// the tags even when they are empty. Ends with a newline.
 pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -> String {
+    site_table(scope, view, extended, style, None)
+}
+
+/// Draws the member table with only the members of `site`. The columns and the title remain those of the whole cluster.
+pub(crate) fn site_table(
+    scope: &str,
+    view: View<'_>,
+    extended: bool,
+    style: Style,
+    site: Option<&str>,
+) -> String {
     let groups: Vec<(Option<u32>, &Cluster)> = match view {
         View::Cluster(cluster) => vec![(None, cluster)],
         View::Group(group, cluster) => vec![(Some(group), cluster)],
@@ -57,8 +68,13 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
     };
     let for_people = format == Format::Pretty;
 
-    let rows = rows(scope, &documents, style);
+    let mut rows = rows(scope, &documents, style);
     let columns = columns(&rows, view, extended, for_people);
+    let title = match rows.iter().map(|row| text(row, "Site")).all_equal_value() {
+        Ok("") | Err(_) => title(scope, view),
+        Ok(common) => format!("Site: {common}, {}", title(scope, view)),
+    };
+    rows.retain(|row| site.is_none_or(|site| row["Site"] == site));
     let cells: Vec<Vec<Value>> = rows
         .iter()
         .map(|row| {
@@ -68,7 +84,7 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
                 .collect()
         })
         .collect();
-    let mut text = write_rows(&columns, &cells, format, Some(&title(scope, view)), false);
+    let mut text = write_rows(&columns, &cells, format, Some(&title), false);
     if for_people {
         for (group, document) in &documents {
             let footer = footer(document);
@@ -84,7 +100,7 @@ pub fn member_table(scope: &str, view: View<'_>, extended: bool, style: Style) -
 /// Returns the document of `GET /cluster`, with each member's release.
 fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     let mut document = cluster_document(cluster, scope);
-    // `--site` may have omitted the leader from the members.
+    // The leader may have no member key.
     document.extend((!cluster.is_unlocked()).then(|| ("has_leader".into(), json!(true))));
     // An upgrade has a line of its own.
     let operation =
@@ -176,7 +192,6 @@ fn footer(document: &Map<String, Value>) -> String {
             (" Switchover scheduled at", "at"),
             ("from", "from"),
             ("to", "to"),
-            ("to site", "site"),
         ] {
             if let Some(value) = switchover.get(key).and_then(Value::as_str) {
                 text.push_str(&format!("{label:>24}: {value}\n"));
@@ -207,14 +222,15 @@ fn columns(
     if !for_people {
         columns.push(Column::left("Cluster"));
     }
+    if !rows.iter().map(|row| &row["Site"]).all_equal() {
+        columns.push(Column::left("Site"));
+    }
     if matches!(view, View::Groups(_)) || matches!(view, View::Group(..)) && !for_people {
         columns.push(Column::right("Group"));
     }
-    let has_sites = !rows.iter().map(|row| &row["Site"]).all_equal()
-        || any("Site") && (extended || !for_people);
-    columns.extend([Column::left("Member"), Column::left("Host")]);
-    columns.extend(has_sites.then_some(Column::left("Site")));
     columns.extend([
+        Column::left("Member"),
+        Column::left("Host"),
         Column::left("Role"),
         Column::left("State"),
         Column::right("TL"),

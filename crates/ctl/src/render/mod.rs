@@ -16,6 +16,7 @@ pub(crate) use backups::backup_table;
 pub use format::Format;
 pub use history::history;
 pub(crate) use journal::sentence as journal_sentence;
+pub(crate) use member_table::site_table;
 pub use member_table::{Style, View, member_table};
 pub use result::write_result;
 pub(crate) use sessions::session_table;

@@ -198,3 +198,24 @@ async fn the_site_of_a_failover_limits_the_candidates() {
     run(&world, "failover --force --site b --candidate pg2", 0).await;
     assert_eq!(world.asked(), [r#"POST /failover {"candidate":"pg2"}"#]);
 }
+
+#[tokio::test]
+async fn patronictl_asks_for_a_candidate_of_the_site_and_names_both_sites() {
+    let world = World::demo().await;
+    world.report(json!({}));
+    world.member("pg2", json!({"site": "b"})).await;
+    world
+        .put("status", r#"{"optime":1,"current_site":"a"}"#)
+        .await;
+    for command in ["failover", "switchover"] {
+        let line = format!("{command} --site b --candidate pg2");
+        let error = "Error: --candidate and --site are mutually exclusive options\n";
+        world.run(&line, "").await.is(1, "", error);
+    }
+    let printed = world.run("failover --site b", "pg2\nn\n").await.output;
+    assert!(printed.contains("Candidate ['pg2']"), "{printed}");
+    assert!(
+        printed.contains("leader pg0 in site a and switching to site b?"),
+        "{printed}"
+    );
+}

@@ -29,6 +29,10 @@ pub(super) use primacy_client::operations::switchover::Kind;
 const NOT_SYNCHRONOUS: &str = "candidate name does not match with sync_standby";
 
 pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure> {
+    let is_given = |option| context.options.text(option).is_some();
+    if context.program == Program::Patronictl && is_given("candidate") && is_given("site") {
+        refuse!("--candidate and --site are mutually exclusive options");
+    }
     if kind == Kind::Switchover && context.options.is_set("dry-run") {
         return super::check::dry_run(context).await;
     }

@@ -70,7 +70,13 @@ pub(super) async fn plan(
     let demoting = leader
         .as_ref()
         .map(|leader| format!(", demoting current leader {}", leader.name));
-    let demoting = demoting.unwrap_or_default();
+    let mut demoting = demoting.unwrap_or_default();
+    let new_site = candidate.as_ref().map_or(&site, |it| &it.data.site);
+    if let (Some(old), Some(new)) = (&cluster.status.current_site, new_site)
+        && old != new
+    {
+        demoting += &format!(" in site {old} and switching to site {new}");
+    }
     let verb = kind.verb();
     let (question, refusal) = match (&scheduled_at, kind) {
         (Some(at), _) => (
