@@ -221,7 +221,13 @@ impl<'a> Pair<'a> {
         }
         let output = child.wait_with_output()?;
         let text = |bytes: &[u8]| without_times(&String::from_utf8_lossy(bytes));
-        let (printed, mut errors) = (text(&output.stdout), text(&output.stderr));
+        let (mut printed, mut errors) = (text(&output.stdout), text(&output.stderr));
+        // Primacy is compatible with a later release than the one from PyPI.
+        for line in &mut printed {
+            if line.starts_with("patronictl version ") {
+                line.retain(|it| !it.is_ascii_digit());
+            }
+        }
         // Primacy prints additional warnings.
         errors.retain(|line| !line.contains(" - WARNING - "));
         Ok((output.status.code(), printed, errors))

@@ -57,7 +57,6 @@ const NODE: &[(&str, i32, i32)] = &[
     ),
     ("node_is_replica --is-async", CRITICAL, CRITICAL),
     ("node_is_pending_restart", OK, OK),
-    ("node_patroni_version --patroni-version 4.1.6", OK, OK),
     (
         "node_patroni_version --patroni-version 3.0.4",
         CRITICAL,
@@ -90,7 +89,6 @@ const STANDBY_NODE: &[(&str, i32, i32)] = &[
     ("node_is_replica --is-sync", CRITICAL, CRITICAL),
     ("node_is_replica --is-async", CRITICAL, OK),
     ("node_is_pending_restart", OK, OK),
-    ("node_patroni_version --patroni-version 4.1.6", OK, OK),
 ];
 
 /// Runs all checks on a mixed standby cluster. Returns the node checks' results for comparison after a change of leader.
@@ -236,6 +234,13 @@ impl<'a> Check<'a> {
                 self.wait(leader, check, *of_leader),
                 self.wait(standby, check, *of_standby),
             )?);
+        }
+        // Each program reports its own version.
+        for (member, agent) in self.cluster.agents.iter().enumerate() {
+            let status = agent.get("/patroni").await?;
+            let version = status["patroni"]["version"].as_str().unwrap_or_default();
+            let check = format!("node_patroni_version --patroni-version {version}");
+            self.wait(member, &check, OK).await?;
         }
         // The timeline changes with every switchover, so it is not in the returned results.
         let status = self.cluster.agents[leader].get("/patroni").await?;
