@@ -151,7 +151,7 @@ say "a cluster is started"
 start witness "$work/witness.yml" --entrypoint patroni_raft_controller primacy /etc/patroni/config.yml
 start pg1 "$work/pg1.yml" primacy
 start pg2 "$work/pg2.yml" primacy
-[[ $(pod exec pg1 patroni --version) == patroni\ 4.1.* ]] || fail "patroni is not called by its name"
+[[ $(pod exec pg1 patroni --version) == patroni\ 5.0.* ]] || fail "patroni is not called by its name"
 # listed MEMBER: runs `list` in the member's container.
 listed() {
     pod exec "$1" patronictl -c /etc/patroni/config.yml list -f tsv

@@ -26,7 +26,7 @@ say "the package is installed"
 install -m 644 "$package" "$root/primacy.deb"
 inside dpkg -i /primacy.deb
 [[ $(inside primacy --version) == primacy\ * ]] || fail "primacy does not run"
-[[ $(inside patroni --version) == patroni\ 4.1.* ]] || fail "patroni is not called by its name"
+[[ $(inside patroni --version) == patroni\ 5.0.* ]] || fail "patroni is not called by its name"
 inside patronictl version > /dev/null
 inside sh -ec 'for name in primacy patroni patronictl; do
     test -s /usr/share/man/man1/$name.1.gz

@@ -63,7 +63,7 @@ async fn by_the_names_that_are_replaced() -> Result<()> {
         .start()
         .await?;
     let version = cluster.control_ok(&["version", SCOPE]).await?;
-    ensure!(version.starts_with("patronictl version 4."), "{version}");
+    ensure!(version.starts_with("patronictl version 5."), "{version}");
     let ledger = TestCluster::collect([cluster.writer().await?]).await?;
     cluster.finish(ledger).await
 }

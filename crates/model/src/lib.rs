@@ -82,6 +82,5 @@ pub use upgrade::{
 pub use verdict::Verdict;
 pub use writer::AsynchronousWriter;
 
-/// The version that this build publishes as its own in member keys: digits and dots, at least `4.1.4`,
-/// so that Patroni members treat it as a peer of the 4.1 line.
-pub const PATRONI_VERSION: &str = "4.1.6";
+/// The release of Patroni with which this build is compatible. Member keys have it as their version, so it consists of digits and dots.
+pub const PATRONI_VERSION: &str = "5.0.0";

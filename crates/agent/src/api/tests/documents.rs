@@ -319,7 +319,7 @@ fn metrics_say_what_the_status_says() {
         p.name = "c\\d".into();
     }));
     assert!(
-        named.contains(r#"{scope="a\"b\nc",name="c\\d"} 040106"#),
+        named.contains(r#"{scope="a\"b\nc",name="c\\d"} 050000"#),
         "{named:.300}"
     );
 }

@@ -22,7 +22,7 @@ async fn shapes() {
     assert!(json.starts_with("HTTP/1.0 200 OK\r\n"), "{json}");
     assert_eq!(header(&json, "Content-Type"), Some("application/json"));
     assert_eq!(header(&json, "X-Foo"), Some("bar"));
-    assert!(header(&json, "Server").unwrap().starts_with("Patroni/4."));
+    assert!(header(&json, "Server").unwrap().starts_with("Patroni/5."));
     assert!(header(&json, "Date").is_some());
     let age: u128 = header(&json, "X-Primacy-Observed-Ago-Ms")
         .unwrap()
