@@ -151,7 +151,8 @@ chaos:
 	@scripts/program.sh consul >/dev/null
 	@-scripts/program.sh kube-apiserver >/dev/null
 	$(CARGO) build --locked --workspace --bin primacy --bin primacy-chaos --examples
-	@exec $(AS_ROOT:%=% --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN) scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
+	@exec $(AS_ROOT:%=% --preserve-env=PRIMACY_AGENT_COMMAND,PRIMACY_TEST_PG_BIN,PRIMACY_TEST_PATRONI_BIN) \
+	    scripts/alone.sh "$(EXECUTABLES)/primacy-chaos" $(ARGS)
 
 # Takes an hour. With EXECUTABLE, nothing is built.
 soak: $(if $(EXECUTABLE),,build)

@@ -15,6 +15,7 @@ mod schedule;
 mod tampering;
 mod twins;
 mod verdicts;
+mod zones;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -87,6 +88,9 @@ struct Options {
     /// Whether one member runs Patroni. It cannot use the store raft
     #[arg(long)]
     patroni: Option<bool>,
+    /// Give each member a site and a failover_priority, which the seed chooses
+    #[arg(long)]
+    zones: bool,
     /// The number of members
     #[arg(long, value_parser = clap::value_parser!(u8).range(2..=7))]
     members: Option<u8>,
@@ -150,7 +154,10 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let has_archive = options.archive.unwrap_or(scenario_dice.random());
     let (builder, settings, patroni) = configure(options, has_archive, &mut dice)?;
     log(&format!("seed {seed}: {settings}"));
-    let mut cluster = builder.prepare().await?;
+    let mut cluster = match options.zones {
+        true => zones::prepare(builder, seed).await?,
+        false => builder.prepare().await?,
+    };
     let ttl = cluster.timing.ttl;
     // With dice of its own, the number of tamperings does not shift the other faults.
     let mut own_dice = dice.clone();

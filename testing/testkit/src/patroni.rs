@@ -16,7 +16,10 @@ pub fn control() -> Result<CommandLine> {
     Ok(CommandLine::new(&program("patronictl")?, &[]))
 }
 
-/// Returns the path of one of Patroni's programs.
+/// Returns the path of one of Patroni's programs. `PRIMACY_TEST_PATRONI_BIN` names the directory of another release.
 pub fn program(name: &str) -> Result<PathBuf> {
-    from_pypi("patroni", name)
+    match std::env::var_os("PRIMACY_TEST_PATRONI_BIN").filter(|it| !it.is_empty()) {
+        Some(directory) => Ok(PathBuf::from(directory).join(name)),
+        None => from_pypi("patroni", name),
+    }
 }
