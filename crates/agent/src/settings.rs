@@ -135,6 +135,10 @@ pub(crate) fn server(
         let name = "synchronous_standby_names".to_owned();
         settings.agent_parameters.insert(name);
     }
+    if effective.global.enforces_standby_slots() {
+        let name = "synchronized_standby_slots".to_owned();
+        settings.agent_parameters.insert(name);
+    }
     if managed.force_hot_standby_feedback {
         let name = "hot_standby_feedback".to_owned();
         settings.agent_parameters.insert(name);

@@ -94,6 +94,11 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
+    /// Replaces the server's limit for the size of the body.
+    pub fn with_limit(self, limit: usize) -> Self {
+        RequestBody { limit, ..self }
+    }
+
     /// Reads the whole body.
     ///
     /// # Errors

@@ -247,6 +247,7 @@ impl Listener {
             let api = Arc::clone(&api);
             async move {
                 let reusable = is_reusable(&request);
+                let request = request.map(|body| body.with_limit(api.settings().body_limit));
                 let answer = api.answer(request, peer).await;
                 let mut response = render(answer, &api.settings());
                 if !reusable {

@@ -14,6 +14,8 @@ pub(crate) struct Settings {
     pub(crate) server: Option<HeaderValue>,
     /// Added to JSON and text responses, in the configured order.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    /// Maximum size of a request's body in bytes.
+    pub(crate) body_limit: usize,
 }
 
 impl Settings {
@@ -23,6 +25,7 @@ impl Settings {
             access: Access::new(section).await,
             server: HeaderValue::from_str(&server_token(section.server_tokens)).ok(),
             headers: headers(section),
+            body_limit: section.max_request_body_size,
         }
     }
 }

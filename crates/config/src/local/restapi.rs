@@ -3,6 +3,9 @@ use indexmap::IndexMap;
 use crate::section::Section;
 use crate::{ConfigError, HostPort, Map, Secret};
 
+/// Minimum of `max_request_body_size`, as in Patroni.
+const BODY_SIZE_MIN: usize = 1024;
+
 /// The `restapi` section.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestApi {
@@ -39,6 +42,8 @@ pub struct RestApi {
     pub server_tokens: ServerTokens,
     /// Connections that may wait to be accepted.
     pub request_queue_size: u32,
+    /// Maximum size of a request's body in bytes.
+    pub max_request_body_size: usize,
 }
 
 /// User name and password.
@@ -156,6 +161,9 @@ impl RestApi {
                 _ => ServerTokens::Original,
             },
             request_queue_size: section.or_default("request_queue_size", Section::count)?,
+            max_request_body_size: section
+                .or_default("max_request_body_size", Section::count::<usize>)?
+                .max(BODY_SIZE_MIN),
         })
     }
 }

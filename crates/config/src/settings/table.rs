@@ -472,6 +472,8 @@ pub(super) static GROUPS: &[Group] = &[
                 "Accepted for compatibility with Patroni.";
             "request_queue_size" IntegerIn(0, 4096), Is("128"), AgentRestart, Env =>
                 "Number of connections that may wait to be accepted. The default is higher than Patroni's 5, because load balancers send their health checks in bursts.";
+            "max_request_body_size" IntegerIn(1024, i64::MAX), Is("1048576"), Live, Env =>
+                "Maximum size in bytes of the body of a request. The agent responds to a larger request with status 413. The limit also applies to the requests of other members and of routers, so a very low value can make a failover slower.";
             "server_tokens" AnyCase(&["minimal", "productonly", "original"]), Is("original"), Live, Env =>
                 "Content of the HTTP header `Server`. `original` sends `Primacy/VERSION`, `minimal` sends `Patroni/VERSION`, and `productonly` sends `Patroni`.";
         },

@@ -56,7 +56,12 @@ const VARIABLES: &[(&str, &str, &str, &str)] = &[
     ),
     ("list", "restapi.", "RESTAPI_", "ALLOWLIST"),
     ("bool", "restapi.", "RESTAPI_", "ALLOWLIST_INCLUDE_MEMBERS"),
-    ("int", "restapi.", "RESTAPI_", "REQUEST_QUEUE_SIZE"),
+    (
+        "int",
+        "restapi.",
+        "RESTAPI_",
+        "REQUEST_QUEUE_SIZE MAX_REQUEST_BODY_SIZE",
+    ),
     (
         "text",
         "restapi.authentication.",

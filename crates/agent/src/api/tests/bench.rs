@@ -236,6 +236,7 @@ pub(super) fn section() -> RestApi {
         https_extra_headers: Default::default(),
         server_tokens: ServerTokens::Minimal,
         request_queue_size: 5,
+        max_request_body_size: 1024 * 1024,
     }
 }
 

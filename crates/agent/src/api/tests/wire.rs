@@ -318,3 +318,18 @@ async fn a_body_in_chunks_counts() {
         assert!(answer.ends_with(expected), "{answer}");
     }
 }
+
+#[tokio::test]
+async fn a_reload_changes_the_limit_of_a_body() {
+    let mut bench = Bench::new(primary(), section()).await;
+    let body = json!({"ttl": "x".repeat(2000)});
+    assert_ne!(
+        bench.ask("PATCH", "/config", Some(body.clone())).await.0,
+        413
+    );
+    let mut small = section();
+    small.max_request_body_size = 1024;
+    let peers = HttpClient::new(ClientOptions::default());
+    bench.server.reconfigure(&small, peers).await.unwrap();
+    assert_eq!(bench.ask("PATCH", "/config", Some(body)).await.0, 413);
+}
