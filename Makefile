@@ -207,7 +207,7 @@ LINTED := $(filter-out $(addprefix scripts/,$(UNLINTED)),$(wildcard scripts/*))
 DRIVERS := tests/e2e/router/drivers.py
 lint-scripts:
 	@scripts/setup.sh linters git
-	shellcheck --external-sources $(filter %.sh,$(LINTED)) .ci/* tests/manual/functions.sh packaging/debian/pg_*
+	shellcheck --external-sources $(filter %.sh,$(LINTED)) .ci/* tests/manual/functions.sh packaging/debian/pg_* packaging/link-patroni
 	cd packaging/ansible && LC_ALL=C.UTF-8 ansible-lint --offline --strict --profile production playbook.yml inventory.yml < /dev/null
 	$$(scripts/venv.sh linters)/ruff check --no-cache --line-length 140 --select ANN,B,E,F,I,UP --target-version py311 $(filter %.py,$(LINTED)) $(DRIVERS)
 	$$(scripts/venv.sh linters)/ruff format --no-cache --line-length 140 --diff $(filter %.py,$(LINTED)) $(DRIVERS)
