@@ -119,7 +119,7 @@ impl Server {
                     // A method with `keep_data` has repaired any damage from an interrupted rewind.
                     self.mark_finished(Unfinished::Rewind, soon).await?;
                     self.restore_certificates(soon).await;
-                    self.keep_method_archive(soon).await?;
+                    self.keep_method_archive(&method.name, soon).await?;
                     // The marker also covers these files. Another copy would not cure an error in them.
                     let restored = self.restore_backups(soon).await;
                     self.forget_places(soon).await.and(restored)?;

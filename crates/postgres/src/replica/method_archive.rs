@@ -18,13 +18,19 @@ const PARAMETER: &str = "restore_command";
 const FILE: &str = "primacy.restore_command";
 
 impl Server {
-    /// Keeps the command of the method that has just filled the data directory.
-    pub(super) async fn keep_method_archive(&self, deadline: Instant) -> Result<(), Error> {
-        let keep = |data_dir: &Path| {
+    /// Keeps the command of the method that has just filled the data directory. `pg_basebackup` writes none: a command in its copy is a
+    /// leftover of the source, and may read another cluster's archive.
+    pub(super) async fn keep_method_archive(
+        &self,
+        method: &str,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let is_custom = method != "basebackup";
+        let keep = move |data_dir: &Path| {
             let text = read_lossy(data_dir.join(AUTO_CONF)).unwrap_or_default();
             let line = (text.lines()).rfind(|it| parameter_name(it.as_bytes()) == PARAMETER);
             let path = data_dir.join(FILE);
-            match line.and_then(parse_line) {
+            match line.filter(|_| is_custom).and_then(parse_line) {
                 Some((_, command)) => {
                     write_if_changed(&path, command, data_file_mode(data_dir)).map(drop)
                 }
@@ -53,6 +59,7 @@ impl Server {
             let delete = |data_dir: &Path| remove(&data_dir.join(FILE));
             self.in_data_dir("deleting restore_command", deadline, delete)
                 .await?;
+            self.memory(|it| it.failing_archive.take_if(|it| it.command == command));
         } else if self.restore_command("").is_empty() {
             target.settings.entry(PARAMETER.into()).or_insert(command);
         }

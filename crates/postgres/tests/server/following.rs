@@ -333,6 +333,21 @@ server_test!(
     }
 );
 
+server_test!(following, a_base_backup_drops_the_archive_of_its_source, {
+    let scratch = Scratch::new();
+    let primary = scratch.primary("pg1").await;
+    primary.sql("ALTER SYSTEM SET restore_command = 'cp /elsewhere/%f %p'");
+    let standby = scratch.node("pg2");
+    let request = ReplicaRequest {
+        source: Some(primary.conninfo()),
+        ..ReplicaRequest::default()
+    };
+    let server = &standby.server;
+    server.create_replica(request, until()).await.unwrap();
+    standby.start(Some(&primary)).await;
+    assert_eq!(standby.sql("SHOW restore_command"), "");
+});
+
 server_test!(following, custom_methods_in_their_order, {
     let scratch = Scratch::new();
     let primary = scratch.primary("pg1").await;
