@@ -144,8 +144,10 @@ impl Test<'_> {
             "`--into DIRECTORY`",
         )?;
         // Many clusters allow the superuser only local logins. The primary then cannot be told to archive its present WAL.
+        // The plan says in either case why the copy may lack the last commits.
+        let uses_archive = member.repository().is_archive;
         let target = match member.read().await?.leader_member() {
-            Some(leader) if member.session(leader).await.is_err() => Target::Latest,
+            Some(leader) if uses_archive && member.session(leader).await.is_err() => Target::Latest,
             _ => Target::Now,
         };
         let wanted = Wanted {
