@@ -299,8 +299,11 @@ on pg2 sh -ec "systemctl disable patroni@15-other; rm /etc/patroni/15-other.yml;
 refused 'primacy.yml exists' pg2 $link_patroni "$unit"
 on pg2 rm /etc/primacy/primacy.yml
 refused 'would hide' pg2 $link_patroni "$unit"
-on pg2 rm /etc/systemd/system/patroni@.service
+on pg2 sh -ec 'mkdir -p /usr/local/lib/systemd/system; mv /etc/systemd/system/patroni@.service /usr/local/lib/systemd/system'
+refused 'local/lib.* would hide' pg2 $link_patroni "$unit"
+on pg2 rm /usr/local/lib/systemd/system/patroni@.service
 refused 'does not exist' pg2 $link_patroni patroni
+refused "Run 'link-patroni $unit'" pg2 $link_patroni patroni "$file"
 
 say "the unit of the RPM names PGDG's file"
 on pg2 sh -ec "systemctl disable $unit; cp -p $file /etc/patroni/patroni.yml
