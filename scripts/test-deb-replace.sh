@@ -51,7 +51,7 @@ block() {
     local service=${units[$1]} linked=${units[$1]} indent
     [[ $1 != pg3 ]] || linked+=" ${files[$1]}"
     awk -v RS= -v text="$3" '/^ *```sh|^    / && index($0, text) { print; found = 1; exit } END { exit !found }' \
-        "$work/unpacked/usr/share/doc/primacy/manual/docs/operate/$2.md" > "$work/block" || fail "$2.md has no commands with '$3'"
+        "$work/unpacked/usr/share/doc/primacy/manual/docs/operate/${2}.md" > "$work/block" || fail "${2}.md has no commands with '$3'"
     indent=$(sed 's/[^ ].*//; q' "$work/block")
     sed -E -e '/^ *```/d' -e "s/^$indent//; s,\./primacy_[^ ]*\.deb,/primacy.deb,; s,/var/lib/postgresql/shop/data,$data,g; s/ shop\b/ 15-demo/" \
         -e "s,/etc/patroni/config.yml,${files[$1]},; s/^(systemctl .*) patroni$/\1 $service/; s,link-patroni patroni,link-patroni $linked," \
