@@ -93,6 +93,8 @@ pub(crate) fn of_member(section: &str, map: &Map, warnings: &mut Vec<Warning>) {
             && !value.is_null()
             && !key.starts_with(OWN_PREFIX)
             && !LEGACY_KEYS.contains(&name.as_str())
+            // It can select the cluster's keys, so nobody must be told to delete it.
+            && !(key == "namespace" && STORES.contains(&section))
         {
             warnings.push(no_such_setting(&name, ""));
         }

@@ -32,6 +32,10 @@ impl Citus {
         };
         let invalid = |key: &str, expected: &str| {
             let found = section.get(key).map_or("missing".into(), python_repr);
+            let expected = format!(
+                "{expected}. Patroni ignores such a section. If the cluster already runs with it, delete the section instead of \
+                 correcting it, because a correct one selects other keys in the DCS"
+            );
             ConfigError::invalid(format!("citus.{key}"), found, expected)
         };
         let group = section["group"]
@@ -104,7 +108,7 @@ mod tests {
         ] {
             let error = Citus::parse(Some(&section)).unwrap_err().to_string();
             assert!(
-                error.contains(&format!("citus.{key} ")),
+                error.contains(&format!("citus.{key} ")) && error.contains("delete the section"),
                 "{section}: {error}"
             );
         }

@@ -125,8 +125,8 @@ pub(crate) fn namespace(root: Section<'_>) -> Result<String, ConfigError> {
             if dcs_path(&own, "") != dcs_path(&namespace, "") {
                 let hint = format!(
                     "With {store}.namespace alone, this member could use other keys in the DCS than the other members, and become a \
-                     second primary. Set namespace at the top level: to '{}/' if Patroni has created the cluster with this \
-                     configuration, and to '/{namespace}/' if Primacy has",
+                     second primary. Set namespace at the top level: to '{}/' if the cluster's leader runs Patroni, and to \
+                     '/{namespace}/' if it runs Primacy 0.7.0 or earlier",
                     dcs_path(&own, "")
                 );
                 return Err(ConfigError::missing("namespace", hint));

@@ -396,6 +396,12 @@ fn a_namespace_in_the_section_of_a_store_must_be_confirmed() {
 }
 
 #[test]
+fn the_namespace_of_a_store_is_not_called_unknown() {
+    let local = json!({"namespace": "/db/", "etcd3": {"host": "h", "namespace": "/db/"}});
+    assert_eq!(reported(local, json!({})), [""; 0]);
+}
+
+#[test]
 fn too_many_connections_fall_back_to_the_default() {
     let with = |number| {
         reported(
