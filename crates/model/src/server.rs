@@ -45,6 +45,8 @@ pub struct Observation {
     pub promoting: bool,
     /// How `restore_command` fails, if the server was started without it for that reason.
     pub archive_failure: Option<String>,
+    /// The standby streams, so it no longer needs the `restore_command` that its replica method has written.
+    pub has_needless_archive: bool,
     /// The order in which the standby should try the hosts of its upstream, if that has several.
     pub upstream_hosts: Option<Vec<(String, u16)>>,
     /// The files of a running server that differ from what the agent has written.

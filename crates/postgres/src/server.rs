@@ -59,6 +59,8 @@ pub(crate) struct Memory {
     pub(crate) host_order: Option<crate::sql::host_order::HostOrder>,
     pub(crate) is_claiming_slot: bool,
     pub(crate) failing_archive: Option<crate::replication::failing_archive::FailingArchive>,
+    /// The file with the `restore_command` of a replica method existed when the recovery settings were last computed.
+    pub(crate) has_method_archive: bool,
     /// `recovery` has the settings of a restore. They were read while this postmaster ran, or none.
     pub(crate) restore: Option<Option<PostmasterIdentity>>,
     /// The last attempt to read the settings of a restore failed.

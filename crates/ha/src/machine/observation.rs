@@ -182,6 +182,7 @@ impl Machine {
         // A setting of `ALTER SYSTEM` stays in effect after its reset, until the next reload.
         if observation.altered_at != self.server.altered_at
             || observation.archive_failure != self.server.archive_failure
+            || observation.has_needless_archive && !self.server.has_needless_archive
             || observation.upstream_hosts != self.server.upstream_hosts
         {
             memory.follow.configured = None;

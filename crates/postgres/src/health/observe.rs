@@ -151,6 +151,8 @@ impl Server {
                     {
                         tracing::warn!("{error}");
                     }
+                    observation.has_needless_archive = self.memory(|it| it.has_method_archive)
+                        && status.replication_state() == Some(ReplicationState::Streaming);
                     observation.wal = Some(status);
                     observation.system_identifier = system_identifier;
                     observation.readiness = Readiness::Accepting;

@@ -50,7 +50,9 @@ impl Server {
         let mut target = target.clone();
         let read = |data_dir: &Path| Ok(read_lossy(data_dir.join(FILE)).ok());
         let kept = self.in_data_dir("reading restore_command", deadline, read);
-        let Some(command) = kept.await? else {
+        let kept = kept.await?;
+        self.memory(|it| it.has_method_archive = kept.is_some());
+        let Some(command) = kept else {
             return Ok(target);
         };
         if self.process(deadline).await?.is_alive()
@@ -59,7 +61,10 @@ impl Server {
             let delete = |data_dir: &Path| remove(&data_dir.join(FILE));
             self.in_data_dir("deleting restore_command", deadline, delete)
                 .await?;
-            self.memory(|it| it.failing_archive.take_if(|it| it.command == command));
+            self.memory(|memory| {
+                memory.has_method_archive = false;
+                memory.failing_archive.take_if(|it| it.command == command)
+            });
         } else if self.restore_command("").is_empty() {
             target.settings.entry(PARAMETER.into()).or_insert(command);
         }

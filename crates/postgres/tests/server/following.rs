@@ -315,10 +315,7 @@ server_test!(
         standby.stop(StopMode::Fast).await;
         standby.start(Some(&primary)).await;
         standby
-            .until("streaming", |seen| {
-                let receiver = seen.wal.as_ref().and_then(|wal| wal.receiver.as_ref());
-                receiver.is_some_and(|receiver| receiver.status == "streaming")
-            })
+            .until("streaming", |seen| seen.has_needless_archive)
             .await;
         assert!(command().starts_with("cp "));
         let (FollowChange::ReloadNeeded(changed) | FollowChange::RestartNeeded(changed)) =
