@@ -79,14 +79,12 @@ impl Facts<'_> {
         if cluster.is_unlocked() || is_known || self.global.pause && chosen.is_none() {
             return Vec::new();
         }
-        let is_needed = |it: &Member| match cluster.is_led_by(&it.name) {
-            true => chosen.is_some(),
-            false => {
-                forecast.winners.is_empty()
+        let is_needed = |it: &Member| {
+            cluster.is_led_by(&it.name)
+                || forecast.winners.is_empty()
                     && chosen.is_none_or(|name| *name == it.name)
                     && !it.data.tags.nofailover()
                     && (!self.is_synchronous() || cluster.sync.has_standby(&it.name))
-            }
         };
         let hidden = cluster
             .members

@@ -419,6 +419,23 @@ fn agents_that_only_the_command_cannot_reach_allow_no_verdict() {
 }
 
 #[test]
+fn a_leader_that_only_the_command_cannot_reach_allows_no_promise() {
+    let cluster = synchronous();
+    let mut facts = facts(&cluster, [0, 9, 9]);
+    member(&mut facts, "pg2")
+        .peers
+        .insert("pg1".into(), PeerContact::Accepted);
+    let report = judge(&facts, None).settled();
+    assert_eq!(
+        (report.status(), report.sentence().as_str()),
+        (
+            3,
+            "A failover could not be tested: this command cannot reach the agents of pg1: timeout."
+        )
+    );
+}
+
+#[test]
 fn a_promise_needs_the_trials_of_the_leader_and_the_candidate() {
     let cluster = synchronous();
     for (name, status) in [("pg1", 3), ("pg2", 3), ("pg3", 0)] {
