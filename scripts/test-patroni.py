@@ -174,10 +174,11 @@ def suite_environment(store: str, is_slow: bool) -> dict[str, str]:
     return {"PATH": ":".join(path), "LC_ALL": "C.UTF-8", "USER": "postgres", "DCS": store} | ({"BUILD_NUMBER": "1"} if is_slow else {})
 
 
-def listed_steps(kind: str) -> dict[str, dict[str, list[str]]]:
+def listed_steps(kind: str, version: str) -> dict[str, dict[str, list[str]]]:
     expected: dict[str, dict[str, list[str]]] = {}
     for entry in tomllib.loads(EXPECTED_FAILURES.read_text()).get(kind, []):
-        expected.setdefault(entry["feature"], {}).setdefault(entry["scenario"], []).append(entry["step"])
+        if entry.get("suite", version) == version:
+            expected.setdefault(entry["feature"], {}).setdefault(entry["scenario"], []).append(entry["step"])
     return expected
 
 
@@ -209,8 +210,10 @@ def main() -> int:
         parser.error(f"the suite has no feature {', '.join(sorted(unknown))}: choose from {', '.join(sorted(known))}")
 
     environment = suite_environment(arguments.store, arguments.slow)
-    print("The suite of Patroni", runpy.run_path(str(suite / "patroni/version.py"))["__version__"], flush=True)
-    run = Run(suite, output_of("venv.sh", "behave") / "python", directory, environment, listed_steps("failure"), listed_steps("race"))
+    version = runpy.run_path(str(suite / "patroni/version.py"))["__version__"]
+    print("The suite of Patroni", version, flush=True)
+    python = output_of("venv.sh", "behave") / "python"
+    run = Run(suite, python, directory, environment, listed_steps("failure", version), listed_steps("race", version))
     run.directory.chmod(0o755)
     shutil.copyfile(arguments.executable, run.directory / "primacy")
     (run.directory / "primacy").chmod(0o755)
