@@ -165,6 +165,8 @@ async fn round(options: &Options, seed: u64) -> Result<Summary> {
     let (data_loss_at, data_loss) = (own_dice.random_range(0..BURSTS), data_loss(&mut own_dice));
     let mut scenarios = Scenario::value_variants().to_vec();
     scenarios.shuffle(&mut scenario_dice);
+    // Patroni's standby crashes at each start with a half-received file of the new timeline.
+    scenarios.retain(|it| patroni.is_none() || !matches!(it, Scenario::SecondFault));
     let mut scenario = |it: &Scenario| it.faults(&mut scenario_dice, ttl, has_archive);
     let only = Vec::from_iter(options.only.iter().map(&mut scenario));
     let mut schedule = Vec::new();
