@@ -33,7 +33,8 @@ impl Life {
         self.promote_for_test().await?;
         self.disturb_shop(fault, calm).await?;
         self.demote_west().await?;
-        self.mend_link(&[&self.nodes[..], &self.west].concat())
+        self.hosts
+            .unblock(&[&self.nodes[..], &self.west].concat())
             .await?;
         self.await_discard().await
     }

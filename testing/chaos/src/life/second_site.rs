@@ -4,12 +4,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use primacy_testkit::hosts::{Node, Origin, poll};
-use serde_json::Value;
 use tokio::time::sleep;
 
-use super::forecast::{Promise, findings, text};
+use super::forecast::{Promise, findings};
 use super::operator::commands;
 use super::{Calm, Life};
 use crate::verdicts::GRACE;
@@ -23,17 +22,8 @@ impl Life {
     /// standby-cluster.md, "Create a standby cluster". With three members, one is outside `/sync` when `west` has been the primary site.
     pub(super) async fn link(&mut self, inviter: Node) -> Result<()> {
         self.expect(Some(Promise::PLANNED));
-        let [first, second, third] = [(); 3].map(|()| self.new_west_member());
-        let (inviter, host) = (inviter.host, first.host);
-        self.hosts.install(host).await?;
-        let script = format!(
-            "ssh {inviter} primacy invite --standby-cluster west --address {} | ssh {host} primacy join",
-            host.address()
-        );
-        self.hosts.run_on_workstation(&script).await?.success()?;
-        for node in [second, third] {
-            self.hosts.join(host, node, Origin::Init).await?;
-        }
+        let west = [(); 3].map(|()| self.new_west_member());
+        self.hosts.link_standby_cluster(inviter.host, &west).await?;
         for member in &self.west {
             self.clients.add(member.host);
         }
@@ -53,7 +43,8 @@ impl Life {
         for node in [calm.roles.leader, self.west[0]] {
             self.await_finding(node, "site.disconnected").await?;
         }
-        self.mend_link(&[&self.nodes[..], &self.west].concat())
+        self.hosts
+            .unblock(&[&self.nodes[..], &self.west].concat())
             .await
     }
 
@@ -98,7 +89,7 @@ impl Life {
         sleep(ISOLATION_DELAY).await;
         self.hosts.cut_power(&shop).await?;
         self.oracle.allow_loss_before(Instant::now());
-        self.mend_link(&self.west).await?;
+        self.hosts.unblock(&self.west).await?;
         let script = "primacy promote-cluster --force\nprimacy edit-config --force -s slots.site_shop.type=physical";
         self.hosts.run(self.west[0].host, script).await?.success()?;
         let excused = self.oracle.excused_rows;
@@ -129,28 +120,8 @@ impl Life {
     }
 
     pub(super) async fn block_link(&self) -> Result<()> {
-        for (nodes, others) in [(&self.west, &self.nodes), (&self.nodes, &self.west)] {
-            let others = Vec::from_iter(others.iter().map(|it| it.host.address())).join(", ");
-            // In the hook `output`, the sender would get an error.
-            let script = format!(
-                "nft 'table ip sites {{ chain cut {{ type filter hook input priority 0; ip saddr {{ {others} }} drop; }}; }}'"
-            );
-            for node in Node::members(nodes) {
-                self.hosts.run(node.host, &script).await?.success()?;
-            }
-        }
-        Ok(())
-    }
-
-    /// A host that has lost its power has lost its rules too.
-    pub(super) async fn mend_link(&self, running: &[Node]) -> Result<()> {
-        for node in Node::members(running) {
-            self.hosts
-                .run(node.host, "nft 'add table ip sites; delete table ip sites'")
-                .await?
-                .success()?;
-        }
-        Ok(())
+        self.hosts.block(&self.west, &self.nodes).await?;
+        self.hosts.block(&self.nodes, &self.west).await
     }
 
     pub(super) async fn await_finding(&self, node: Node, id: &str) -> Result<()> {
@@ -170,26 +141,8 @@ impl Life {
 
     /// Waits until all members of a standby cluster stream, and returns its leader.
     pub(super) async fn standby_leader(&self, site: &[Node]) -> Result<Node> {
-        poll("the standby cluster to stream", async || {
-            let host = Node::members(site).next().context("no member runs")?.host;
-            let list = self
-                .hosts
-                .run(host, "primacy list -f json")
-                .await?
-                .success()?;
-            let rows: Vec<Value> = serde_json::from_str(&list)?;
-            let mut leader = None;
-            for member in Node::members(site) {
-                let row = rows.iter().find(|it| it["Host"] == member.host.address());
-                match row.map(|it| (text(&it["Role"]), text(&it["State"]))) {
-                    Some(("Standby Leader", "streaming")) => leader = Some(member),
-                    Some((_, "streaming")) => {}
-                    _ => bail!("{} does not stream in {list}", member.host),
-                }
-            }
-            leader.with_context(|| format!("no member leads in {list}"))
-        })
-        .await
+        let streams = async || self.hosts.standby_leader(site).await;
+        poll("the standby cluster to stream", streams).await
     }
 
     /// Checks that the other members of `west` soon get a new row, at most `delay` later than usual.

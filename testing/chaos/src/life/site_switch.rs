@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use primacy_testkit::hosts::{Host, Node};
+use primacy_testkit::hosts::{Host, Node, switch_command};
 
 use super::operator::commands;
 use super::{Calm, Life};
@@ -36,7 +36,7 @@ impl Life {
         moment: &str,
         calm: &Calm,
     ) -> Result<()> {
-        let command = command(
+        let command = switch_command(
             self.member_other_than(calm.roles.leader)?.host,
             self.west[0].host,
         );
@@ -104,7 +104,7 @@ impl Life {
     }
 
     async fn switch(&self, from: &[Node], to: &[Node]) -> Result<()> {
-        let script = command(first_member(from)?, first_member(to)?);
+        let script = switch_command(first_member(from)?, first_member(to)?);
         self.hosts
             .run_on_workstation(&script)
             .await?
@@ -115,10 +115,4 @@ impl Life {
 
 fn first_member(site: &[Node]) -> Result<Host> {
     Ok(Node::members(site).next().context("no member runs")?.host)
-}
-
-fn command(from: Host, to: Host) -> String {
-    format!(
-        "ssh {to} primacy invite --switchover | ssh {from} primacy switchover-site --to - --force"
-    )
 }

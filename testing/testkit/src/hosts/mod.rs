@@ -6,6 +6,7 @@ mod clients;
 mod layout;
 mod power;
 mod quickstart;
+mod sites;
 mod status;
 
 use std::fmt;
@@ -22,6 +23,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 pub use self::clients::Clients;
 pub use self::layout::{Layout, Node, Origin};
 pub use self::power::Resource;
+pub use self::sites::switch_command;
 pub use self::status::{Roles, poll};
 use crate::{account, client};
 
