@@ -212,11 +212,19 @@ impl Coverage {
                 backup.label
             ));
         }
+        let tail = chain_of(backup).and_then(|it| self.tails.get(&self.end_of(it)));
+        // Only the other site knows which part of this WAL the cluster has kept.
+        let is_demoted = !self.will_grow && tail.is_some_and(|it| it.found.ends_with_shutdown);
+        if is_demoted && !is_named && !wanted.is_end() {
+            return refusal(format!(
+                "this site was demoted. After a split brain or a test, its archive has commits that the cluster has given up. Restore from \
+                 the repository of the other site, or add --timeline {timeline} to accept the data of this archive"
+            ));
+        }
         let target = match self.resolve(wanted, backup, chain_of(backup), is_named) {
             Err(_) if label.is_some() && !wanted.is_end() => wanted.clone(),
             result => result?,
         };
-        let tail = chain_of(backup).and_then(|it| self.tails.get(&self.end_of(it)));
         let tail = tail.filter(|it| wanted.is_end() && !it.is_partial);
         let covers =
             |it: &Period| matches!(wanted, Target::Time(time) if (it.from..=it.to).contains(time));
@@ -311,7 +319,8 @@ impl Coverage {
                 format!("{obstacle}. Repair the archive, or choose an earlier target")
             }
             (None, Some(shorter)) if tail.found.ends_with_shutdown => format!(
-                "this site was demoted, and its archive {ending}. Later commits are in the other site and its archive. \
+                "this site was demoted, and its archive {ending}. Later commits are in the other site and its archive. After a split \
+                 brain or a test, this archive also has commits that the cluster has given up. \
                  To accept the data up to the demotion, use `{shorter}`"
             ),
             (None, _) => format!(

@@ -161,6 +161,23 @@ fn periods(coverage: &Coverage) -> Vec<String> {
 }
 
 #[test]
+fn the_archive_of_a_demoted_site_is_restored_only_on_request() {
+    let catalog = catalog(&[("01 03:00", "full", 1, 0x10)]);
+    let (files, commits) = ([(1, 0x10, 0x18)], [(0x18, "02 00:00")]);
+    let mut coverage = coverage(&catalog, lineage(1, ""), &files, &[], &commits);
+    let target = Target::Time(at("01 12:00"));
+    assert!(outcome(&coverage, &target, None, false).starts_with("backup 01"));
+    for tail in coverage.tails.values_mut() {
+        tail.found.ends_with_shutdown = true;
+    }
+    assert!(outcome(&coverage, &target, None, false).contains("add --timeline 1"));
+    assert!(outcome(&coverage, &target, None, true).starts_with("backup 01"));
+    // The next primary continues the archive after a switchover.
+    coverage.will_grow = true;
+    assert!(outcome(&coverage, &target, None, false).starts_with("backup 01"));
+}
+
+#[test]
 fn a_restore_uses_only_backups_of_its_timeline_and_asks_about_discarded_periods() {
     let catalog = catalog(&[
         ("01 03:00", "full", 1, 0x10),
