@@ -5,6 +5,15 @@ use primacy_ha::{Address, Upstream};
 use primacy_model::slot_name;
 use primacy_postgres::{Conninfo, RecoveryTarget};
 
+/// The options with which the kernel ends a connection to another cluster after 5 s without a response, and an attempt to connect too.
+/// The WAL receiver would report that it streams for `wal_receiver_timeout`, and would wait minutes for a host of a list. Within a
+/// cluster, a failover changes the upstream instead.
+const SILENCE_OPTIONS: [(&str, &str); 3] = [
+    ("keepalives_idle", "2"),
+    ("keepalives_interval", "1"),
+    ("tcp_user_timeout", "5000"),
+];
+
 /// The inputs of the recovery settings, other than the upstream.
 #[derive(Clone)]
 pub(crate) struct RecoveryContext {
@@ -48,6 +57,11 @@ pub(crate) fn recovery_target(upstream: &Upstream, context: &RecoveryContext) ->
     }
     if let Upstream::Remote(remote) = upstream {
         set("recovery_min_apply_delay", &remote.apply_delay);
+        if let Some(primary) = &mut target.primary {
+            for (keyword, value) in SILENCE_OPTIONS {
+                primary.set(keyword, value);
+            }
+        }
     }
     target
 }
