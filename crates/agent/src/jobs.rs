@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::citus::CoordinatorClient;
 use crate::clock::within;
 use crate::fencing::FenceRegistration;
+use crate::own_archive::OwnArchive;
 use crate::routers::PlannedDrain;
 use crate::salvage::Salvager;
 use crate::upgrade::{self, Upgrader};
@@ -81,6 +82,7 @@ pub(crate) struct JobContext {
     pub(crate) is_optional: bool,
     pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) salvager: Salvager,
+    pub(crate) own_archive: Option<OwnArchive>,
     /// A comparison has found WAL that the leader lacks.
     pub(crate) has_diverged: bool,
 }
@@ -100,6 +102,8 @@ pub(crate) async fn run(job: Job, context: JobContext) -> JobReport {
 
 async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres::Error> {
     let server = &context.server;
+    let section = context.recovery.standby_cluster.as_ref();
+    server.set_has_own_archive(section.is_some_and(|it| it.restore_command.is_none()));
     match job {
         Job::Bootstrap => bootstrap(context).await,
         Job::BootstrapStandbyLeader { upstream } => {
@@ -165,7 +169,11 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
         Job::CheckDivergence { source } => {
             let (primary, deadline) = (conninfo(&source.connection), within(COMPARISON_TIMEOUT));
             let found = match context.recovery.standby_cluster {
-                Some(_) => Box::pin(server.check_remote_divergence(&primary, deadline)).await,
+                Some(_) => {
+                    let compared = Box::pin(server.check_remote_divergence(&primary, deadline));
+                    let found = context.cancel.run_until_cancelled(compared).await;
+                    found.unwrap_or(Divergence::Undecided)
+                }
                 None => Box::pin(server.check_divergence(&primary, deadline)).await,
             };
             let comparison = match found {
@@ -182,7 +190,10 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
             {
                 tracing::warn!("{}", chain(&error));
             }
-            Ok(JobReport::Compared(comparison))
+            Ok(JobReport::Compared(match &context.own_archive {
+                Some(it) => Box::pin(it.protect(server, &primary, comparison, deadline)).await,
+                None => comparison,
+            }))
         }
         Job::Rewind {
             source,
@@ -680,6 +691,7 @@ mod tests {
                 &primacy_net::HttpClient::new(Default::default()),
                 &Arc::default(),
             ),
+            own_archive: None,
             has_diverged: false,
             is_optional: false,
             may_skip_archive: false,

@@ -20,6 +20,7 @@ mod member_addresses;
 mod notify;
 mod other_sites;
 mod overload;
+mod own_archive;
 mod panics;
 mod parameter_trial;
 pub mod peers;

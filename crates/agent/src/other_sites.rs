@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use primacy_dcs::{ClusterStore, Expected};
 use primacy_ha::Event;
-use primacy_ha::link::{ANSWER_TIMEOUT, Contacts, ROUND_INTERVAL, Reply, Round, may_be_linked};
+use primacy_ha::link::{
+    ANSWER_TIMEOUT, Contacts, ROUND_INTERVAL, Reply, Round, may_be_linked, position,
+};
 use primacy_model::{Cluster, ConnUrl, MemberData, ReplicationState, WalStatus};
 use primacy_postgres::{Error, Server};
 use tokio::sync::{Notify, mpsc, watch};
@@ -123,17 +125,16 @@ impl SiteWatch {
             .wal
             .as_ref()
             .filter(|_| status.global.standby_cluster.is_none());
-        let (server, timeline) = (
-            conninfo(&address.into()),
-            wal.and_then(WalStatus::timeline_in_use),
-        );
+        let server = conninfo(&address.into());
+        let local = wal.and_then(|it| Some((it.timeline_in_use()?, position(it))));
         let reply = match self
             .server
-            .ask_site(&server, timeline, within(ANSWER_TIMEOUT))
+            .ask_site(&server, local, within(ANSWER_TIMEOUT))
             .await
         {
             Ok(answer) => Reply::Answer(answer),
             Err(Error::Refused { code, .. }) if code == STARTING => Reply::Starting,
+            Err(error @ Error::Refused { .. }) => Reply::Refused(error.to_string()),
             Err(error) => Reply::Failed(error.to_string()),
         };
         (host, reply)

@@ -2,7 +2,7 @@
 
 use primacy_model::Process;
 
-use crate::decision::{Decision, Exit, Step};
+use crate::decision::{Decision, DemotionMode, Exit, Step};
 use crate::leader::{demotion, repair};
 use crate::lease::state::Lease;
 use crate::lease::{lost_lease, promotion_without_lock, unreachable_store};
@@ -18,8 +18,8 @@ use crate::server::{
 };
 use crate::situation::{Situation, StoreView};
 use crate::{
-    bootstrap, failsafe, follow, leader, lost_wal, operation, promotion, race, standby_cluster,
-    upgrade,
+    bootstrap, failsafe, follow, leader, link, lost_wal, operation, promotion, race,
+    standby_cluster, upgrade,
 };
 
 /// Returns the next step and its reasons.
@@ -51,6 +51,11 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         StoreView::Seen(cluster) => cluster,
         StoreView::Unreachable => {
             let step = unreachable_store(s, why);
+            if matches!(step, Step::Wait | Step::WaitUntil(_))
+                && let Some(step) = link::stop_superseded(s, DemotionMode::Offline, why)
+            {
+                return Ok(step);
+            }
             // Nothing may delay the demotion of a primary.
             let is_idle = matches!(step, Step::Wait | Step::WaitUntil(_))
                 && s.job.is_none()

@@ -78,6 +78,7 @@ pub(crate) fn data(
             .suspicion()
             .is_some_and(|(rule, _)| rule == Rule::RaceDiverged)
             || memory.divergence.was_found()
+            || global.standby_cluster.is_some() && memory.divergence.is_unverified()
             || memory.own_wal.may_be_overwritten(),
         is_restore: server.restore && !memory.start.copied && global.standby_cluster.is_none(),
         seals: seals(local, server),

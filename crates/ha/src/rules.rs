@@ -986,9 +986,9 @@ rules! {
         remedy: "To make the cluster independent again, run `primacy promote-cluster`.",
     }
     StandbyClusterSuperseded = "standby-cluster.superseded" {
-        condition: "A site that starts asks its linked sites first, and stays read-only if one was promoted in its absence. Without a response within 3 s, it starts.",
-        reason: "The hosts of a lost site boot when the power returns, and clients may still reach them.",
-        remedy: "If that promotion was a test, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.",
+        condition: "A site becomes or stays read-only if a linked site was promoted in its place, and not for a test. A site that starts asks the others first, for up to 3 s.",
+        reason: "A site that was replaced may have kept running, or its hosts boot again, and clients may still reach them.",
+        remedy: "If that promotion was a mistake, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.",
     }
     StandbyClusterGiveUp = "standby-cluster.give-up" {
         condition: "A standby leader releases the lock before `reinit`. It also does so if its WAL has diverged, no rewind is possible now, and another member can lead.",

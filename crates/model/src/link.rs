@@ -32,11 +32,31 @@ pub struct Site {
     pub name: String,
     /// The members. All sites use the same port.
     pub hosts: Vec<String>,
-    /// A primary site supersedes one with a lower term. Sites that are known to have accepted writes together have the same term. A
-    /// standby site keeps its term above that of its primary site, which covers a promotion by `edit-config`.
+    /// The rank of the site's last promotion. A site in production supersedes one with a lower term.
     pub term: u64,
+    /// `None` until the site has had a standby cluster or has been one, and in the records of releases before 0.8.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub purpose: Option<Purpose>,
     /// Counts the changes of `hosts`. A server without an agent keeps announcing an old record.
     pub revision: u64,
+}
+
+/// What a site is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    /// The site is a standby cluster, or its leader has not yet recorded why `standby_cluster` was removed.
+    Standby,
+    /// The site was promoted beside production. It supersedes no site, and no site supersedes it.
+    Test,
+    Production,
+}
+
+impl Purpose {
+    /// Returns whether a site with this purpose may be the one that applications use.
+    pub fn may_be_production(purpose: Option<Purpose>) -> bool {
+        purpose.is_none_or(|it| it == Purpose::Production)
+    }
 }
 
 /// The records of `/config`.
@@ -78,10 +98,8 @@ pub struct Answer {
     pub announcement: Announcement,
     pub is_writable: bool,
     pub position: (Timeline, Lsn),
-    /// The server accepts writes, and the local timeline is not one of its ancestors.
-    pub lacks_local_timeline: bool,
-    /// The server accepts writes, and its history has left the local one at this position.
-    pub fork: Option<Lsn>,
+    /// Both are primary sites, the server accepts writes, and a comparison by content has shown where its WAL leaves the local WAL.
+    pub fork: Option<(Timeline, Lsn)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,12 +133,14 @@ pub struct SiteReport {
     pub name: String,
     pub role: SiteRole,
     pub term: u64,
+    #[serde(skip)]
+    pub purpose: Option<Purpose>,
     /// The age of the oldest WAL that the standby site has not received. Known only while WAL flows between the two.
     pub lag_seconds: Option<u64>,
     pub last_contact: Option<Timestamp>,
     /// Both are primary sites, and this one has created a timeline that the other one lacks.
     pub has_forked: bool,
-    /// Both are primary sites, and this one has written so much WAL since they diverged.
+    /// Both are primary sites, and this one has written so much WAL since they diverged. Unknown if that WAL cannot be compared.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diverged_bytes: Option<u64>,
     #[serde(skip)]

@@ -39,6 +39,8 @@ pub struct Observation {
     pub newer_copy: bool,
     /// This standby runs on a former primary's data, and its WAL has not been confirmed as part of a later primary's history.
     pub former_primary: bool,
+    /// An agent saw this member's cluster become a standby cluster, and the WAL has not matched the other cluster's since.
+    pub demoted_cluster: bool,
     /// Names of the replication slots that existed before Patroni or Primacy managed this server, and that no member needs.
     pub foreign_slots: BTreeSet<String>,
     /// An agent has requested the promotion of this postmaster, which is still a standby.

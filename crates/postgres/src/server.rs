@@ -58,6 +58,8 @@ pub(crate) struct Memory {
     pub(crate) fixed_timeline: Option<Timeline>,
     pub(crate) host_order: Option<crate::sql::host_order::HostOrder>,
     pub(crate) is_claiming_slot: bool,
+    /// See [`Server::set_has_own_archive`].
+    pub(crate) has_own_archive: bool,
     pub(crate) failing_archive: Option<crate::replication::failing_archive::FailingArchive>,
     /// The file with the `restore_command` of a replica method existed when the recovery settings were last computed.
     pub(crate) has_method_archive: bool,

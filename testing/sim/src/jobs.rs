@@ -118,10 +118,10 @@ impl World {
                 let delay = self.millis(10, 200);
                 self.later(run, delay, move |world| {
                     let leader = World::node_of(&source.connection.host);
-                    let report = leader
-                        .map_or(JobReport::Compared(Comparison::Undecided), |leader| {
-                            world.compare(node, leader)
-                        });
+                    // The other site has all WAL of a site that is demoted.
+                    let report = leader.map_or(JobReport::Compared(Comparison::Same), |leader| {
+                        world.compare(node, leader)
+                    });
                     let server = &mut world.servers[node];
                     if report == JobReport::Compared(Comparison::Diverged) && server.full == 0 {
                         server.disk.diverged = true;

@@ -153,6 +153,8 @@ impl Shell {
             Action::RememberNewerCopy => self.mark_wal(WalMarker::NewerCopy),
             Action::ForgetNewerCopy => self.unmark_wal(WalMarker::NewerCopy),
             Action::ForgetFormerPrimary => self.unmark_wal(WalMarker::FormerPrimary),
+            Action::RememberDemotedCluster => self.mark_wal(WalMarker::DemotedCluster),
+            Action::ForgetDemotedCluster => self.unmark_wal(WalMarker::DemotedCluster),
             Action::PublishMember(mut data) => {
                 data.problems = self.diagnosis.for_member_key();
                 data.verdict = self.verdict.as_deref().cloned();
@@ -497,13 +499,18 @@ impl Shell {
             upgrader: Arc::clone(&self.postgres.upgrader),
             salvager: Salvager::new(
                 &effective.local.name,
-                // The leader of a site that has returned may have the same lost commits.
+                // The leader of a demoted cluster may have the same lost commits.
                 self.machine
                     .view()
                     .map(|(view, _)| view)
-                    .filter(|_| global.upstream_site().is_none()),
+                    .filter(|_| global.standby_cluster.is_none()),
                 &self.peers,
                 &self.outputs.journal,
+            ),
+            own_archive: crate::own_archive::OwnArchive::of(
+                &self.machine,
+                &self.store.client,
+                &self.postgres.server,
             ),
             has_diverged: matches!(
                 self.machine.memory().divergence.state(),

@@ -74,6 +74,10 @@ fn options(command: &str) -> Vec<Arg> {
                 "Show what the failover would lose, and change nothing",
             ),
         ],
+        "promote-cluster" => vec![flag(
+            "test",
+            "Promote the standby cluster for a disaster recovery test or as a copy, so that the primary cluster keeps accepting writes",
+        )],
         "reinit" => vec![flag(
             "dry-run",
             "Name the members whose data would be deleted, and change nothing",

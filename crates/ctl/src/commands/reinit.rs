@@ -32,10 +32,11 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     let wait = context.options.is_set("wait");
     let remote = context.connect()?;
     let clusters = Clusters::read(context, &remote, &target).await?;
-    // The leader of a linked standby cluster copies the other site.
-    let includes_leader = primacy_client::global_config(clusters.main())
-        .upstream_site()
-        .is_some();
+    // The leader of a standby cluster copies the other site, if that is linked, or if its own WAL may have diverged.
+    let global = primacy_client::global_config(clusters.main());
+    let leader = clusters.main().leader_member();
+    let includes_leader = global.upstream_site().is_some()
+        || global.standby_cluster.is_some() && leader.is_some_and(|it| it.data.may_have_diverged);
     let purpose = Purpose {
         action: "reinitialize",
         role: if includes_leader { "member" } else { "replica" },

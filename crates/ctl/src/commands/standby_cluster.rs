@@ -82,13 +82,17 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         refuse!("Cluster has no leader, {noun} is not possible");
     };
     if leader.data.role == Some(kind.target_role()) {
-        let supersedes = kind == Kind::Promote
-            && is_linked
-            && changes::can_supersede(&links, &returning::reports(&remote, &leader).await);
+        let supersedes = kind == Kind::Promote && is_linked && !is_test(context) && {
+            let reports = returning::reports(&remote, &leader).await;
+            // Patroni's command never replaces a site that responds.
+            let is_silent = reports.iter().all(|it| it.role == SiteRole::Unknown);
+            changes::can_supersede(&links, &reports)
+                && (is_silent || context.program == Program::Primacy)
+        };
         if !supersedes {
             refuse!("Cluster is already in the required state");
         }
-        context.warn("this site already accepts writes. After this promotion, the other site stays read-only when it starts");
+        context.warn("this site already accepts writes for a test. After this promotion, it replaces the other site, which becomes read-only");
     }
     context.print("Current cluster topology")?;
     context.show_all(&target, &clusters)?;
@@ -107,11 +111,11 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
             };
             let Some(demotion) = demotion else {
                 refuse!(
-                    "no other site is known to accept writes. To exchange the roles, use `primacy switchover-site`. To end a test, \
-                     first run `primacy promote-cluster` in the other site. Otherwise add --host. Nothing was changed"
+                    "no other site is known to accept writes. To exchange the roles, use `primacy switchover-site`. To give up the \
+                     commits of this site, first run `primacy promote-cluster` in the other site. Otherwise add --host. Nothing was changed"
                 );
             };
-            for note in returning::notes(scope, &demotion) {
+            for note in returning::notes(scope, &config, &demotion) {
                 context.print(note)?;
             }
             confirm(context, kind, scope).await?;
@@ -159,21 +163,30 @@ async fn confirmed_promotion(
     leader: &Member,
 ) -> Result<Map<String, Value>, Failure> {
     let (global, config) = (global_config(cluster), stored_config(cluster));
-    let mut upstream = global.upstream_site();
+    let section = global.standby_cluster.as_ref();
+    let mut is_test = is_test(context);
+    if is_test && section.is_none() {
+        refuse!("--test applies only to a standby cluster. Nothing was changed");
+    }
     if context.program == Program::Primacy
-        && let Some(section) = &global.standby_cluster
+        && let Some(section) = section
     {
         let risk = upstreams::promotion_risk(remote, leader, section).await;
-        if let Some(warning) = risk.warning {
+        if let Some(warning) = risk.warning.filter(|_| !is_test) {
             context.warn(warning);
         }
-        if upstream.is_some() {
+        if let Some(site) = global.upstream_site() {
             warn_of_test(context, scope, &config);
+            if !is_test && !risk.is_upstream_writable {
+                let name = &site.name;
+                context.warn(format!(
+                    "{scope} replaces {name}, which becomes read-only as soon as it reaches {scope}. For a test, add --test"
+                ));
+            }
         }
-        upstream = upstream.filter(|_| risk.is_upstream_writable);
     }
     let has_problem = |kind| leader.data.problems.iter().any(|it| it.is(kind));
-    if has_problem(ProblemKind::NeedsCopy) {
+    if section.is_some() && leader.data.may_have_diverged {
         context.warn(format!(
             "{scope} has not followed the other site since its last test or split brain. It keeps its own commits of that time, and \
              lacks those of the other site"
@@ -181,17 +194,24 @@ async fn confirmed_promotion(
     }
     if has_problem(ProblemKind::SiteSuperseded) {
         context.warn(
-            "another site has been promoted: after this promotion, both sites will accept writes",
+            "another site has been promoted: after this promotion, that site becomes read-only, and this one lacks its commits",
         );
     }
     confirm(context, Kind::Promote, scope).await?;
-    // The operator may have stopped the other site because of the warning.
-    if let Some(section) = upstream.and(global.standby_cluster.as_ref())
-        && !upstreams::is_writable(remote, leader, section).await
-    {
-        upstream = None;
+    if section.is_some() && context.program != Program::Primacy {
+        // As after `edit-config`, the leader finds out whether this is a test.
+        return Ok(changes::leave_standby(&config));
     }
-    Ok(changes::promote(&config, upstream, Timestamp::now()))
+    // Only `switchover-site` replaces a site that accepts writes. The operator may have stopped it because of the warning.
+    if let Some(section) = section.filter(|_| !is_test && global.upstream_site().is_some()) {
+        is_test = upstreams::is_writable(remote, leader, section).await;
+    }
+    let production = changes::production(&global.links).filter(|_| is_test);
+    Ok(changes::promote(&config, production, Timestamp::now()))
+}
+
+fn is_test(context: &Context) -> bool {
+    context.program == Program::Primacy && context.options.is_set("test")
 }
 
 fn warn_of_test(context: &mut Context, scope: &str, config: &Map<String, Value>) {

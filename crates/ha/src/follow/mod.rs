@@ -75,7 +75,7 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
         return step;
     }
     let is_requested =
-        s.memory.divergence.state() != RewindState::Initial || rewind::awaits_remote(s, cluster);
+        s.memory.divergence.state() != RewindState::Initial || rewind::awaits_remote(s);
     if (is_requested || !s.global.pause)
         && let Some(step) = rewind::decide(s, cluster, why)
     {
@@ -165,10 +165,17 @@ pub(crate) fn keep_following(s: &Situation<'_>, cluster: &Cluster, why: &mut Rea
 /// Disconnects a diverged standby from all upstreams, and a possibly diverged standby from all but the leader. PostgreSQL would stream
 /// incompatible WAL, and WAL that arrives during the comparison would never be compared.
 fn set_apart(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
-    if s.is_primary() || !s.has_diverged() && !may_get_more_than_is_compared(s, cluster) {
+    if s.is_primary() {
         return None;
     }
-    if let Some(step) = point_at(s, cluster, &Upstream::Nobody, why) {
+    let apart = if s.has_diverged() || may_get_more_than_is_compared(s, cluster) {
+        Upstream::Nobody
+    } else if rewind::awaits_remote(s) {
+        upstream(s, cluster)
+    } else {
+        return None;
+    };
+    if let Some(step) = point_at(s, cluster, &apart, why) {
         return Some(step);
     }
     if !s.has_diverged() && rewind::receives(s) {
@@ -218,8 +225,10 @@ fn point_at(
     // When a leader retakes the lock, the leader key may appear before its member key.
     let unpublished =
         cluster.leader_member().is_none() && !s.local.tags.nostream() && !s.has_diverged();
-    let apart =
-        s.has_diverged() || rewind::is_to_be_compared(s) || rewind::awaits_remote(s, cluster);
+    let apart = s.has_diverged()
+        || rewind::is_to_be_compared(s)
+        || rewind::awaits_remote(s)
+        || rewind::awaits_leader(s, cluster);
     if *upstream == Upstream::Nobody
         && (s.global.pause && !apart || cluster.is_unlocked() || unpublished)
     {

@@ -17,7 +17,7 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
         // PostgreSQL would stream from a timeline that only has the same number.
         return Upstream::Nobody;
     }
-    let awaits_remote = rewind::awaits_remote(s, cluster);
+    let awaits_remote = rewind::awaits_remote(s);
     if remote::follows_remote(s, cluster) {
         let mut upstream = remote::upstream(s.global, cluster.is_led_by(s.me()));
         if let Upstream::Remote(remote) = &mut upstream
@@ -27,7 +27,10 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
         }
         return upstream;
     }
-    if awaits_remote || s.global.standby_cluster.is_none() && s.memory.divergence.needs_proof() {
+    if awaits_remote
+        || rewind::awaits_leader(s, cluster)
+        || s.global.standby_cluster.is_none() && s.memory.divergence.needs_proof()
+    {
         return Upstream::Nobody;
     }
     let named = s.local.tags.replicatefrom().filter(|name| *s.me() != *name);

@@ -44,6 +44,10 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         why.summary("waiting for the leader lock to be confirmed");
         return Ok(Step::Wait);
     }
+    // The member keeps the lock, and starts its server read-only.
+    if let Some(step) = link::stop_superseded(s, DemotionMode::DemoteCluster, why) {
+        return Ok(step);
+    }
     if (primary || !s.global.pause)
         && let Some(step) = switchover::leader_side(s, cluster, why)?
     {

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 use primacy_config::Map;
 use primacy_model::link::{
-    Links, OTHERS_KEY, OWN_KEY, SWITCH_KEY, Site, SiteReport, SiteRole, slot,
+    Links, OTHERS_KEY, OWN_KEY, Purpose, SWITCH_KEY, Site, SiteReport, SiteRole, slot,
 };
 use primacy_model::{NO_ARCHIVE, slot_name};
 use serde_json::{Value, json};
@@ -14,13 +14,27 @@ const SECTION: &str = "standby_cluster";
 /// The key of `/config` that keeps the settings of an archive which the site must no longer use.
 const FORMER_ARCHIVE: &str = "x-primacy-former-archive";
 
-/// Makes a site a primary site. `writable_upstream` is the linked site that it follows, if a login has just found that site writable.
-/// The promotion is then a test or a copy, and supersedes no site.
-pub fn promote(config: &Map, writable_upstream: Option<&Site>, now: Timestamp) -> Map {
+/// Makes a site a primary site. With `production`, the promotion is a test or a copy beside that site. Otherwise it supersedes all others.
+pub fn promote(config: &Map, production: Option<&Site>, now: Timestamp) -> Map {
+    let mut patch = with_term(config, production, now);
+    if let Some(own) = patch.get_mut(OWN_KEY) {
+        own["purpose"] = json!(production.map_or(Purpose::Production, |_| Purpose::Test));
+    }
+    patch
+}
+
+/// Makes a site a primary site, and leaves the purpose of that promotion to its leader.
+pub fn leave_standby(config: &Map) -> Map {
     let mut patch = Map::from_iter([(SECTION.into(), Value::Null)]);
     if config.contains_key(SWITCH_KEY) {
         patch.insert(SWITCH_KEY.into(), Value::Null);
     }
+    patch
+}
+
+/// Returns a promotion without its purpose. A test takes the term of its upstream, because releases before 0.8.0 compare only the terms.
+fn with_term(config: &Map, writable_upstream: Option<&Site>, now: Timestamp) -> Map {
+    let mut patch = leave_standby(config);
     let links = Links::of(config);
     if !links.own.name.is_empty() {
         // At least the Unix time, so that this promotion outranks one that happened during a partition.
@@ -32,12 +46,16 @@ pub fn promote(config: &Map, writable_upstream: Option<&Site>, now: Timestamp) -
     patch
 }
 
-/// Returns whether a writable site needs another promotion to supersede a site that was lost during a test.
+/// Returns the linked site that was promoted last, beside which a test runs.
+pub fn production(links: &Links) -> Option<&Site> {
+    links.others.values().max_by_key(|it| it.term)
+}
+
+/// Returns whether another promotion may turn a test into a failover. A repeated command must not stop a site that accepts writes.
 pub fn can_supersede(links: &Links, reports: &[SiteReport]) -> bool {
-    let silent = reports.iter().filter(|it| it.role == SiteRole::Unknown);
-    silent
-        .filter_map(|it| links.others.get(&slot_name(&it.name)))
-        .any(|it| it.term == links.own.term)
+    links.own.purpose == Some(Purpose::Test)
+        && !reports.is_empty()
+        && reports.iter().all(|it| it.role != SiteRole::Primary)
 }
 
 #[derive(Debug)]
@@ -45,7 +63,6 @@ pub struct Demotion {
     pub patch: Map,
     /// The linked site that this one will follow.
     pub upstream: Option<SiteReport>,
-    pub stops_archive: bool,
 }
 
 /// Makes a site a standby cluster. `section` has the operator's part of `standby_cluster`, and a link supplies the rest. `port` is that
@@ -61,7 +78,6 @@ pub fn demote(
     let links = Links::of(config);
     let is_explicit = names_upstream(&section);
     let mut patch = Map::new();
-    let mut stops_archive = false;
     let upstream = choose_upstream(&links, &section, reports);
     if let Some((site, report)) = &upstream {
         if !is_explicit {
@@ -75,21 +91,22 @@ pub fn demote(
         if report.role == SiteRole::Primary && config.get("slots").is_some_and(Value::is_object) {
             patch.insert("slots".into(), json!({slot(&site.name): null}));
         }
-        // Both a test and a start during a partition create a timeline.
-        let may_have_forked = report.has_forked || report.role == SiteRole::Unknown && !is_explicit;
-        stops_archive = may_have_forked && reads_archive(config);
     } else if !is_explicit {
         return None;
     }
-    if stops_archive {
-        patch.extend(stop_archive(config));
-    }
+    patch.extend(standby_record(config));
     patch.insert(SECTION.into(), section.into());
     Some(Demotion {
         patch,
         upstream: upstream.map(|(_, report)| report),
-        stops_archive,
     })
+}
+
+/// Records that a site is a standby cluster, which its leader would otherwise do a moment later.
+pub fn standby_record(config: &Map) -> Map {
+    let has_record = !Links::of(config).own.name.is_empty();
+    let record = (OWN_KEY.into(), json!({"purpose": Purpose::Standby}));
+    Map::from_iter(has_record.then_some(record))
 }
 
 /// Returns whether these settings of `standby_cluster` name a source of WAL.
@@ -101,8 +118,11 @@ pub fn names_upstream(section: &Map) -> bool {
 
 /// Returns whether the servers fetch WAL from an archive of their own site.
 pub fn reads_archive(config: &Map) -> bool {
-    let postgresql = config.get("postgresql");
-    postgresql.is_some_and(|it| it["recovery_conf"]["restore_command"].is_string())
+    dynamic_command(config).is_some()
+}
+
+fn dynamic_command(config: &Map) -> Option<&str> {
+    config.get("postgresql")?["recovery_conf"]["restore_command"].as_str()
 }
 
 /// Returns the site that `section` names. The default is a writable site, or the only linked site if that does not respond.
@@ -134,7 +154,24 @@ fn choose_upstream<'a>(
     candidates.max_by_key(|(_, report)| report.term)
 }
 
-/// PostgreSQL prefers the archive to the upstream, whose files of the same names have other content.
+/// Returns the settings without the site's own archive, or `None` if its servers read none. `command` is the `restore_command` of one
+/// member, which may come from its local configuration file.
+///
+/// The archive of a demoted site may have a timeline that the site has given up. PostgreSQL prefers the archive to the upstream, whose
+/// files of the same names have other content.
+pub fn without_archive(config: &Map, command: Option<&str>) -> Option<Map> {
+    let mut changed = config.clone();
+    if reads_archive(config) {
+        primacy_config::scalar::patch(&mut changed, &stop_archive(config));
+    }
+    // The command of this section overrides the local ones.
+    let section = changed.get_mut(SECTION)?.as_object_mut()?;
+    if command.is_some_and(|it| Some(it) != dynamic_command(config)) {
+        section.entry("restore_command").or_insert("false".into());
+    }
+    (changed != *config).then_some(changed)
+}
+
 fn stop_archive(config: &Map) -> Map {
     let postgresql = config.get("postgresql").unwrap_or(&Value::Null);
     let former = json!({
@@ -166,7 +203,8 @@ pub fn link(primary: &Site, name: &str, host: &str) -> NewLink {
     let standby = Site {
         name: name.into(),
         hosts: vec![host.into()],
-        term: primary.term.saturating_add(1),
+        term: primary.term,
+        purpose: Some(Purpose::Standby),
         revision: 0,
     };
     let records = |own: &Site, other: &Site| {

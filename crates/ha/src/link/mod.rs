@@ -1,10 +1,8 @@
 //! Rules for linked sites: a cluster of `init` and the standby clusters that it has invited.
 //!
-//! The sites share no store, so no rule can guarantee that only one accepts writes. A site that starts asks the others first. A site that
-//! runs is never stopped, because the other one may have been promoted for a test.
-//!
-//! Only a promotion in a site's absence supersedes it. Either site can prove that it was no such promotion, and then makes both terms
-//! equal: the promoted one if it finds its upstream writable, and the other one if it sees the promotion while it accepts writes.
+//! The sites share no store, so no rule can guarantee that only one accepts writes while they cannot reach each other. Each promotion
+//! records its purpose instead. One for production gets the highest term, and supersedes the other sites: they stop accepting writes when
+//! they see it, and a site that starts asks the others first. A promotion for a test has no effect on any other site.
 
 pub mod changes;
 mod lag;
@@ -17,12 +15,13 @@ mod two_sites_tests;
 
 use std::time::Duration;
 
-use primacy_model::link::{SiteReport, SiteRole};
+use primacy_model::link::{Purpose, SiteReport, SiteRole};
 use primacy_model::{Cluster, ProblemKind, ReplicationState, Role};
 
 pub use self::records::{announcement, may_be_linked};
-pub use self::round::{Contacts, Reply, Round};
-use crate::decision::{Source, Step};
+pub use self::round::{Contacts, Reply, Round, position};
+use crate::decision::{DemotionMode, LogLevel, Source, Step};
+use crate::leader::demotion::demote;
 use crate::machine::Machine;
 use crate::reasons::Reasons;
 use crate::rewind::state::RewindState;
@@ -47,8 +46,8 @@ pub struct LinkProgress {
     reported_at: Option<Moment>,
     /// When this site last had a primary, or was a standby cluster.
     active_at: Option<Moment>,
-    /// The other primary site with the highest term. It is remembered while that site is unreachable, so that a network failure
-    /// cannot make this one writable.
+    /// The other site in production with the highest term. It is remembered while that site is unreachable, so that a network failure
+    /// cannot make this one writable before `/config` has the record.
     rival: Option<SiteReport>,
     /// This is a standby cluster, and `/sync` has been empty since its demotion.
     pub(crate) was_sync_cleared: bool,
@@ -61,7 +60,8 @@ impl LinkProgress {
         };
         let primaries = reports
             .iter()
-            .filter(|it| matches!(it.role, SiteRole::Primary | SiteRole::ReadOnly));
+            .filter(|it| matches!(it.role, SiteRole::Primary | SiteRole::ReadOnly))
+            .filter(|it| Purpose::may_be_production(it.purpose));
         let known = self.rival.take().filter(is_silent);
         self.rival = primaries.cloned().chain(known).max_by_key(|it| it.term);
         self.reported_at = (!reports.is_empty()).then_some(now);
@@ -77,17 +77,56 @@ fn is_starting(s: &Situation<'_>) -> bool {
         && !s.is_being_promoted()
 }
 
-/// Returns the site whose promotion keeps this one from starting.
+/// Returns whether a site in production with this term supersedes this one.
+fn is_outranked(s: &Situation<'_>, term: u64) -> bool {
+    let own = &s.global.links.own;
+    s.global.standby_cluster.is_none() && Purpose::may_be_production(own.purpose) && term > own.term
+}
+
+/// Returns the site whose promotion keeps the members of this one from being promoted.
 fn successor<'a>(s: &Situation<'a>) -> Option<&'a str> {
+    let reported = s.memory.link.rival.iter();
+    let reported = reported.map(|it| (&it.name, it.term, it.purpose));
+    let recorded = s.global.links.others.values();
+    let recorded = recorded.map(|it| (&it.name, it.term, it.purpose));
+    // Without a purpose, a higher term may also be that of a test or of a standby cluster.
+    let mut rivals = (reported.filter(|it| it.2.is_some() || is_starting(s)))
+        .chain(recorded.filter(|it| it.2 == Some(Purpose::Production)));
+    let (name, ..) = rivals.find(|it| is_outranked(s, it.1))?;
+    (!s.is_being_promoted()).then_some(name.as_str())
+}
+
+/// Stops a primary whose site has been replaced. The other site must have accepted writes, so that one of the two always does. A primary
+/// in maintenance mode is left to the operator.
+pub(crate) fn stop_superseded(
+    s: &Situation<'_>,
+    mode: DemotionMode,
+    why: &mut Reasons,
+) -> Option<Step> {
     let rival = s.memory.link.rival.as_ref()?;
-    (is_starting(s) && rival.term > s.global.links.own.term).then_some(rival.name.as_str())
+    let is_replaced = rival.role == SiteRole::Primary
+        && rival.purpose == Some(Purpose::Production)
+        && is_outranked(s, rival.term);
+    if !is_replaced || !s.is_primary() || s.job.is_some() || s.global.pause {
+        return None;
+    }
+    let name = &rival.name;
+    why.record_and_log(
+        Rule::StandbyClusterSuperseded,
+        LogLevel::Warning,
+        format!("the site {name} has been promoted in place of this one, and accepts writes"),
+    );
+    why.summary(format!(
+        "demoting self because the site {name} has been promoted"
+    ));
+    Some(demote(s, mode))
 }
 
 fn superseded(scope: &str, successor: &str) -> String {
     format!(
-        "{scope} stays read-only, because the site {successor} was promoted in its absence. If that was a test, or {successor} is lost, \
-         run `primacy promote-cluster {scope}`. If the applications now use {successor}, run `primacy demote-cluster {scope}`, which \
-         gives up the commits that {successor} lacks"
+        "{scope} stays read-only, because the site {successor} was promoted in its place. If the applications now use {successor}, run \
+         `primacy demote-cluster {scope}`, which gives up the commits that {successor} lacks. If that promotion was a mistake, or \
+         {successor} is lost, run `primacy promote-cluster {scope}`, which makes {successor} read-only instead"
     )
 }
 
@@ -96,7 +135,7 @@ pub(crate) fn before_promotion(s: &Situation<'_>, why: &mut Reasons) -> Option<S
     if let Some(name) = successor(s) {
         why.record(
             Rule::StandbyClusterSuperseded,
-            format!("{name} was promoted in the absence of this site"),
+            format!("{name} was promoted in place of this site"),
         );
         why.summary(format!(
             "staying read-only, because the site {name} has been promoted"
@@ -115,21 +154,27 @@ pub(crate) fn before_promotion(s: &Situation<'_>, why: &mut Reasons) -> Option<S
     Some(Step::Wait)
 }
 
-/// Returns the primary site as the source of a copy, if it responds, and no other member leads and streams from it.
+/// Returns the primary site as the source of a copy, if no other member leads and streams from it. A linked site must respond. Any other
+/// is used only in place of members that may have diverged from it.
 pub(crate) fn copy_source(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
-    let upstream = s.global.upstream_site()?;
     let mut reports = s.memory.link.reports.iter();
-    let responds = reports.any(|it| it.name == upstream.name && it.role == SiteRole::Primary);
+    let is_usable = match s.global.upstream_site() {
+        Some(site) => reports.any(|it| it.name == site.name && it.role == SiteRole::Primary),
+        None => match cluster.leader_member() {
+            Some(leader) => leader.data.may_have_diverged,
+            None => s.has_diverged() || s.memory.divergence.is_unverified(),
+        },
+    };
     let has_leader = cluster.leader_member().is_some_and(|it| {
         it.name != *s.me() && it.data.replication_state == Some(ReplicationState::Streaming)
     });
-    remote::source(s.global).filter(|_| responds && !has_leader)
+    remote::source(s.global).filter(|_| is_usable && !has_leader)
 }
 
-/// Returns whether this is a member of a linked standby site that receives WAL.
+/// Returns whether this is a member of a standby cluster that receives WAL.
 pub(crate) fn streams(s: &Situation<'_>) -> bool {
     let state = s.wal().and_then(|it| it.replication_state());
-    s.global.upstream_site().is_some() && state == Some(ReplicationState::Streaming)
+    s.global.standby_cluster.is_some() && state == Some(ReplicationState::Streaming)
 }
 
 impl Machine {
@@ -139,8 +184,11 @@ impl Machine {
     }
 
     pub(crate) fn sites_answered(&mut self, reports: Vec<SiteReport>, now: Moment) {
+        let rival = |link: &LinkProgress| (link.rival.as_ref()).map(|it| (it.role, it.term));
+        let before = rival(&self.memory.link);
         self.memory.link.record(reports, now);
-        self.passes.rerun_requested |= is_starting(&self.link_situation(now));
+        self.passes.rerun_requested |=
+            before != rival(&self.memory.link) || is_starting(&self.link_situation(now));
     }
 
     pub(crate) fn note_site_activity(&mut self, now: Moment) {
@@ -152,7 +200,6 @@ impl Machine {
         });
         if has_primary || self.view.is_some() && self.global.standby_cluster.is_some() {
             self.memory.link.active_at = Some(now);
-            self.memory.link.rival = None;
         }
         if self.global.standby_cluster.is_some() {
             // After a rewind, the next promotion may use the same timeline number again.
@@ -172,7 +219,7 @@ impl Machine {
     /// Returns the step that an operator must take for a site that has returned.
     pub fn site_problem(&self, scope: &str, now: Moment) -> Option<(ProblemKind, String)> {
         let (s, me) = (self.link_situation(now), &self.local.name);
-        if let Some(name) = successor(&s).filter(|_| self.lease.is_held(now)) {
+        if let Some(name) = successor(&s).filter(|_| self.lease.is_held(now) && !s.is_primary()) {
             return Some((ProblemKind::SiteSuperseded, superseded(scope, name)));
         }
         let upstream = &self.global.upstream_site()?.name;

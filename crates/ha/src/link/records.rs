@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use primacy_config::{GlobalConfig, Map};
-use primacy_model::link::{self, Announcement, Answer, Links, Site};
+use primacy_model::link::{self, Announcement, Answer, Links, Purpose, Site};
 use primacy_model::{Cluster, slot_name};
 use serde_json::json;
 
+use super::changes;
 use super::round::{Reply, Round};
 
 /// The beginning of a line of `pg_ident` that only clusters of `init` have. It admits the certificate that their sites share.
@@ -33,7 +34,10 @@ pub fn announcement(global: &GlobalConfig) -> Option<Announcement> {
     let is_standby = global.standby_cluster.is_some();
     let is_linked = has_slot || is_standby || !global.links.others.is_empty();
     (is_linked && !global.links.own.name.is_empty()).then(|| Announcement {
-        site: global.links.own.clone(),
+        site: Site {
+            purpose: (is_standby.then_some(Purpose::Standby)).or(global.links.own.purpose),
+            ..global.links.own.clone()
+        },
         is_standby,
         upstream: global.upstream_site().map(|it| it.name.clone()),
     })
@@ -80,7 +84,11 @@ impl Round<'_> {
                 if self.adopts_hosts(site, current) {
                     config["standby_cluster"]["host"] = current.hosts.join(",").into();
                 }
-                links.own.term = links.own.term.max(self.lowest_term(answer));
+                if self.is_followed_by(answer) {
+                    // A server of that site whose agent is down may still announce the promotion that the operator has given up.
+                    links.own.term = links.own.term.max(current.term);
+                    links.own.purpose = Some(Purpose::Production);
+                }
                 if answer.is_writable
                     && self.streams()
                     && self
@@ -96,18 +104,31 @@ impl Round<'_> {
         // This also removes the field `has_slot`, with which a leader of release 0.5.0 would end the link when the slot is dropped.
         config.insert(link::OWN_KEY.into(), json!(links.own));
         config.insert(link::OTHERS_KEY.into(), json!(links.others));
+        if self.global.standby_cluster.is_none() && links.own.purpose == Some(Purpose::Standby) {
+            // Patroni's command and `edit-config` only remove `standby_cluster`, and so do not say whether this is a test.
+            let production = changes::production(&links).filter(|_| self.reaches_primary_site());
+            let promotion = changes::promote(&config, production, self.wall);
+            primacy_config::scalar::patch(&mut config, &promotion);
+        }
         (config != *stored).then_some(config)
     }
 
-    /// Returns the term that this site needs at least, given the answer of another.
-    fn lowest_term(&self, answer: &Answer) -> u64 {
-        let theirs = answer.announcement.site.term;
-        match self.global.standby_cluster {
-            Some(_) if answer.is_writable => theirs.saturating_add(1),
-            // This site accepts writes after the other's promotion, so that promotion has not replaced it.
-            None if self.is_primary() && !answer.announcement.is_standby => theirs,
-            _ => 0,
-        }
+    /// Returns whether this site accepts writes, and the other one is its standby cluster.
+    fn is_followed_by(&self, answer: &Answer) -> bool {
+        let theirs = &answer.announcement;
+        self.is_primary()
+            && self.global.standby_cluster.is_none()
+            && theirs.site.purpose == Some(Purpose::Standby)
+            && theirs.upstream.as_deref() == Some(self.scope)
+    }
+
+    /// Returns whether a server responds that may belong to a primary site, even if it accepts no writes at present.
+    fn reaches_primary_site(&self) -> bool {
+        self.replies.values().any(|reply| match reply {
+            Reply::Answer(answer) => !answer.announcement.is_standby,
+            Reply::Starting | Reply::Refused(_) => true,
+            Reply::Failed(_) => false,
+        })
     }
 
     /// An absent member keeps its address for as long as its slot, so that a reboot changes no setting of the other site.
@@ -122,6 +143,9 @@ impl Round<'_> {
         let hosts = Vec::from_iter(hosts);
         own.revision = own.revision.saturating_add(u64::from(own.hosts != hosts));
         (own.name, own.hosts) = (self.scope.into(), hosts);
+        if self.global.standby_cluster.is_some() {
+            own.purpose = Some(Purpose::Standby);
+        }
     }
 
     /// Adds the sites that this one follows, or has a slot for.

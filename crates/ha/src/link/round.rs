@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use primacy_config::GlobalConfig;
-use primacy_model::link::{self, Answer, Site, SiteReport, SiteRole};
+use primacy_model::link::{self, Answer, Purpose, Site, SiteReport, SiteRole};
 use primacy_model::{
     Cluster, Lsn, Problem, ProblemKind, ReplicationState, WalStatus, readable_size,
 };
@@ -18,6 +18,8 @@ pub enum Reply {
     Answer(Answer),
     /// PostgreSQL runs, and accepts no connections yet.
     Starting,
+    /// PostgreSQL runs, and has refused the login.
+    Refused(String),
     Failed(String),
 }
 
@@ -40,6 +42,14 @@ pub struct Round<'a> {
 #[derive(Debug, Default)]
 pub struct Contacts(BTreeMap<String, (Option<Timestamp>, LagMeter)>);
 
+/// Returns the end of the WAL that a server has on its disk.
+pub fn position(wal: &WalStatus) -> Lsn {
+    match wal.is_primary() {
+        true => wal.flush_lsn,
+        false => wal.position(),
+    }
+}
+
 impl Round<'_> {
     /// Returns the hosts to ask. The two ends of the replication reveal a site that has no record yet, or only new addresses.
     pub fn hosts(&self) -> BTreeSet<String> {
@@ -54,7 +64,7 @@ impl Round<'_> {
     pub(super) fn answers(&self) -> impl Iterator<Item = (&String, &Answer)> {
         self.replies.iter().filter_map(|(host, reply)| match reply {
             Reply::Answer(answer) => Some((host, answer)),
-            Reply::Starting | Reply::Failed(_) => None,
+            Reply::Starting | Reply::Refused(_) | Reply::Failed(_) => None,
         })
     }
 
@@ -85,17 +95,8 @@ impl Round<'_> {
         self.wal.is_some_and(WalStatus::is_primary)
     }
 
-    fn position(&self) -> Option<Lsn> {
-        let wal = self.wal?;
-        Some(if wal.is_primary() {
-            wal.flush_lsn
-        } else {
-            wal.position()
-        })
-    }
-
     fn diverged_bytes(&self, answer: &Answer) -> Option<u64> {
-        Some(answer.fork?.behind(self.position()?))
+        Some(answer.fork?.1.behind(position(self.wal?)))
     }
 
     /// Returns whether the site streams from the local server. It must use its slot, which otherwise retains WAL without limit.
@@ -132,7 +133,7 @@ impl Round<'_> {
             (false, false) => SiteRole::ReadOnly,
         };
         let theirs = (self.asked_at, answer.position.1);
-        let own = self.position().map(|it| (self.observed_at, it));
+        let own = self.wal.map(|it| (self.observed_at, position(it)));
         let lag = own.and_then(|own| match role {
             SiteRole::Standby if self.is_primary() => {
                 meter.measure(own, theirs).filter(|_| self.feeds(site))
@@ -147,9 +148,13 @@ impl Round<'_> {
             name: site.name.clone(),
             role,
             term: answer.announcement.site.term,
+            purpose: answer.announcement.site.purpose,
             lag_seconds: lag.map(|it| it.as_secs()),
             last_contact: *last_contact,
-            has_forked: answer.lacks_local_timeline && self.global.standby_cluster.is_none(),
+            has_forked: (answer
+                .fork
+                .zip(self.wal.and_then(WalStatus::timeline_in_use)))
+            .is_some_and(|((shared, _), own)| shared != own),
             diverged_bytes: self.diverged_bytes(answer),
             problem: problem.map(|(kind, text)| Problem::new(kind, &site.name, text)),
         }
@@ -158,7 +163,7 @@ impl Round<'_> {
     fn silence(&self, site: &Site) -> Problem {
         let (name, scope) = (&site.name, self.scope);
         let reason = match site.hosts.first().and_then(|it| self.replies.get(it)) {
-            Some(Reply::Failed(error)) => error,
+            Some(Reply::Refused(error) | Reply::Failed(error)) => error,
             Some(Reply::Starting) => "PostgreSQL is starting or stopping",
             Some(Reply::Answer(_)) | None => "its address belongs to another site",
         };
@@ -173,9 +178,9 @@ impl Round<'_> {
         Problem::new(ProblemKind::SiteDisconnected, name, text)
     }
 
-    /// Describes two writable sites. Only the operator knows which one the applications use, so the text prefers neither.
+    /// Describes two writable sites. Unless one of them is being tested, only the operator knows which one the applications use.
     fn split_brain(&self, name: &str, answer: &Answer) -> String {
-        let theirs = answer.fork.map(|it| it.behind(answer.position.1));
+        let theirs = answer.fork.map(|it| it.1.behind(answer.position.1));
         let mut sites = [(self.scope, self.diverged_bytes(answer)), (name, theirs)];
         sites.sort_unstable();
         let [(first, first_bytes), (second, second_bytes)] = sites;
@@ -187,10 +192,23 @@ impl Round<'_> {
             }
             _ => String::new(),
         };
+        let purposes = [
+            (self.scope, self.global.links.own.purpose),
+            (name, answer.announcement.site.purpose),
+        ];
+        let tested = purposes.map(|(name, it)| (it == Some(Purpose::Test)).then_some(name));
+        let remedy = match tested {
+            [Some(site), None] | [None, Some(site)] => format!(
+                "{site} was promoted for a test. To end the test, and give up its commits, run `primacy demote-cluster {site}` in {site}"
+            ),
+            _ => format!(
+                "Choose the site whose commits you give up, and run `primacy demote-cluster {first}` in {first}, or \
+                 `primacy demote-cluster {second}` in {second}"
+            ),
+        };
         format!(
-            "both {first} and {second} accept writes.{written} Choose the site whose commits you give up, and run \
-             `primacy demote-cluster {first}` in {first}, or `primacy demote-cluster {second}` in {second}. To keep both as separate \
-             clusters, run `{}` in {first}, and `{}` in {second}",
+            "both {first} and {second} accept writes.{written} {remedy}. To keep both as separate clusters, run `{}` in {first}, and \
+             `{}` in {second}",
             unlink(first, second),
             unlink(second, first)
         )

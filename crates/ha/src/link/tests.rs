@@ -2,14 +2,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::{GlobalConfig, Map, TimingLimits};
-use primacy_model::link::{Announcement, Answer, OTHERS_KEY, OWN_KEY, Site, SiteReport, SiteRole};
+use primacy_model::link::{
+    Announcement, Answer, OTHERS_KEY, OWN_KEY, Purpose, Site, SiteReport, SiteRole,
+};
 use primacy_model::{DynamicConfig, Lsn, Role, Timeline, Version};
 use serde_json::{Value, json};
 
 use super::lag::LagMeter;
 use super::{Contacts, Reply, Round, may_be_linked};
 use crate::tests::world::{NOW, POSITION, World, held};
-use crate::{Job, LocalStep, PendingOperation, RewindState, Rule, Step, StoreStep, Upstream};
+use crate::{
+    DemotionMode, Job, LocalStep, PendingOperation, RewindState, Rule, Step, StopReason, StoreStep,
+    Upstream,
+};
 
 /// Returns the leader of shop, which has the term 5, and a link to west.
 fn shop(is_primary: bool, patch: Value) -> World {
@@ -55,8 +60,7 @@ fn round<'a>(w: &'a World, host: &str, role: SiteRole, term: u64) -> Round<'a> {
         },
         is_writable: role == SiteRole::Primary,
         position: (Timeline(1), Lsn(2 * POSITION.0)),
-        lacks_local_timeline: false,
-        fork: Some(Lsn(POSITION.0 - 100)),
+        fork: Some((Timeline(1), Lsn(POSITION.0 - 100))),
     };
     let reply = (role != SiteRole::Unknown).then(|| (host.into(), Reply::Answer(answer)));
     Round {
@@ -103,6 +107,115 @@ fn standby_cluster_superseded_holds_only_a_site_that_starts_after_a_later_promot
         w.memory.link.active_at = Some(NOW - w.global.ttl);
         assert_eq!(w.step(), Step::StartJob(Job::Promote), "{rounds:?}");
     }
+}
+
+#[test]
+fn standby_cluster_superseded_stops_a_primary_only_for_a_writable_site_in_production() {
+    use Purpose::{Production, Standby, Test};
+    use SiteRole::{Primary, ReadOnly};
+    let beside = |own: Option<Purpose>, role, term, purpose| {
+        let mut w = shop(true, json!({OWN_KEY: {"purpose": own}}));
+        let mut found = reports(&w, role, term);
+        found[0].purpose = purpose;
+        w.memory.link.record(found, NOW);
+        w
+    };
+    let demotion = |w: World| match w.step() {
+        Step::StartJob(Job::Stop {
+            reason: StopReason::Demotion(mode),
+            ..
+        }) => Some(mode),
+        _ => None,
+    };
+    for (own, role, term, theirs, stops) in [
+        (None, Primary, 6, Some(Production), true),
+        (Some(Production), Primary, 6, Some(Production), true),
+        (None, Primary, 5, Some(Production), false),
+        (None, ReadOnly, 6, Some(Production), false),
+        (None, Primary, 6, Some(Test), false),
+        (None, Primary, 6, Some(Standby), false),
+        (None, Primary, 6, None, false),
+        (Some(Test), Primary, 6, Some(Production), false),
+    ] {
+        assert_eq!(
+            demotion(beside(own, role, term, theirs)),
+            stops.then_some(DemotionMode::DemoteCluster),
+            "{own:?} {role:?} {term} {theirs:?}"
+        );
+    }
+    let replaced = || beside(None, Primary, 6, Some(Production));
+    replaced().because(Rule::StandbyClusterSuperseded);
+    assert_eq!(demotion(replaced().with(|w| w.global.pause = true)), None);
+    assert_eq!(
+        demotion(replaced().with(|w| w.reachable = false)),
+        Some(DemotionMode::Offline)
+    );
+}
+
+#[test]
+fn standby_cluster_superseded_lasts_through_a_failover_and_a_cut_link() {
+    for (purpose, term, starts) in [
+        ("production", 6, false),
+        ("production", 5, true),
+        ("test", 6, true),
+    ] {
+        let mut w = shop(
+            false,
+            json!({OTHERS_KEY: {"west": {"term": term, "purpose": purpose}}}),
+        );
+        w.memory.link.active_at = Some(NOW);
+        assert_eq!(
+            w.step() == Step::StartJob(Job::Promote),
+            starts,
+            "{purpose} {term}"
+        );
+    }
+}
+
+#[test]
+fn a_promotion_without_a_purpose_is_a_test_if_any_server_of_the_primary_site_responds() {
+    let w = shop(false, json!({OWN_KEY: {"purpose": "standby"}}));
+    let refused = || Reply::Refused("too many walsenders".into());
+    for (role, reply, purpose) in [
+        (SiteRole::Primary, None, "test"),
+        (SiteRole::ReadOnly, None, "test"),
+        (SiteRole::Unknown, Some(Reply::Starting), "test"),
+        (SiteRole::Unknown, Some(refused()), "test"),
+        (
+            SiteRole::Unknown,
+            Some(Reply::Failed("timeout".into())),
+            "production",
+        ),
+        (SiteRole::Standby, None, "production"),
+    ] {
+        let mut round = round(&w, "a", role, 5);
+        round.replies.extend(reply.map(|it| ("b".into(), it)));
+        let config = json!(round.updated_config());
+        assert_eq!(config[OWN_KEY]["purpose"], purpose, "{role:?}");
+    }
+}
+
+#[test]
+fn a_demoted_site_stops_using_the_archives_of_both_kinds_of_configuration() {
+    let without = |config: &Value, command| {
+        json!(super::changes::without_archive(
+            config.as_object().unwrap(),
+            command
+        ))
+    };
+    let mut config = json!({"standby_cluster": {"host": "a"}});
+    assert_eq!(without(&config, None), Value::Null);
+    let local = without(&config, Some("cp"));
+    assert_eq!(local["standby_cluster"]["restore_command"], "false");
+    assert_eq!(without(&local, Some("cp")), Value::Null);
+
+    config["postgresql"] = json!({"recovery_conf": {"restore_command": "cp"}});
+    let dynamic = without(&config, Some("cp"));
+    assert_eq!(dynamic["x-primacy-former-archive"]["restore_command"], "cp");
+    assert_eq!(dynamic["standby_cluster"], config["standby_cluster"]);
+    assert_eq!(without(&dynamic, None), Value::Null);
+    config["standby_cluster"].take();
+    assert_eq!(without(&config, Some("cp")), Value::Null);
 }
 
 #[test]
@@ -185,7 +298,7 @@ fn records_follow_the_other_site() {
     let updated = |w: World, host, role, term| json!(round(&w, host, role, term).updated_config());
     let config = updated(following("a"), "a", SiteRole::Primary, 7);
     assert_eq!(config["standby_cluster"]["host"], "a,b");
-    assert_eq!(config[OWN_KEY]["term"], 8);
+    assert_eq!(config[OWN_KEY]["purpose"], "standby");
     assert_eq!(
         updated(shop(false, config), "a", SiteRole::Primary, 7),
         Value::Null

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use primacy_config::Map;
 use primacy_config::scalar::patch;
-use primacy_model::link::{Answer, Links, Site, SiteReport};
+use primacy_model::link::{Answer, Links, Purpose, Site, SiteReport};
 use primacy_model::{Problem, ProblemKind, Timeline};
 use serde_json::{Value, json};
 
@@ -46,6 +46,10 @@ enum Server {
 #[derive(Clone, Copy, Debug)]
 enum Act {
     Promote(Name),
+    /// `promote-cluster --test`.
+    Test(Name),
+    /// A promotion with Patroni's command, or with `edit-config`.
+    Edit(Name),
     Demote(Name),
     Lose(Name),
     Boot(Name),
@@ -54,7 +58,7 @@ enum Act {
     Cut,
     Open,
 }
-use Act::{Boot, Cut, Demote, DropSlot, Lose, Open, Promote, ReplaceSettings};
+use Act::{Boot, Cut, Demote, DropSlot, Edit, Lose, Open, Promote, ReplaceSettings, Test};
 
 #[derive(Clone, Debug)]
 struct SiteState {
@@ -127,6 +131,14 @@ impl Sites {
         !self.is_cut && self.site(name).server != Server::Down
     }
 
+    fn now(&self) -> Timestamp {
+        Timestamp::from_second(1000 * self.acts.len() as i64).unwrap()
+    }
+
+    fn own(&self, name: Name) -> Site {
+        Links::of(&self.site(name).config).own
+    }
+
     fn slots(&self, name: Name) -> Vec<String> {
         let slots = self
             .site(name)
@@ -161,7 +173,6 @@ impl Sites {
                 announcement,
                 is_writable: self.is_writable(other),
                 position: (Timeline(1), POSITION),
-                lacks_local_timeline: false,
                 fork: None,
             })
         });
@@ -173,7 +184,7 @@ impl Sites {
             wal: w.server.wal.as_ref(),
             observed_at: NOW,
             asked_at: NOW,
-            wall: Timestamp::UNIX_EPOCH,
+            wall: self.now(),
             consumers: self
                 .used_slot(other)
                 .map(|it| (it, host()))
@@ -195,8 +206,16 @@ impl Sites {
             Open => self.is_cut = false,
             Lose(name) => self.site_mut(name).server = Server::Down,
             Boot(name) => self.site_mut(name).server = Server::ReadOnly,
-            Promote(name) | Demote(name) if self.site(name).server == Server::Down => {}
-            Promote(name) => self.promote(name),
+            Promote(name) | Test(name) | Edit(name) | Demote(name)
+                if self.site(name).server == Server::Down => {}
+            Test(name) | Edit(name) if !self.is_standby(name) => {}
+            Promote(name) => self.promote(name, false),
+            Test(name) => self.promote(name, true),
+            Edit(name) => {
+                let site = self.site_mut(name);
+                site.config.shift_remove("standby_cluster");
+                site.server = Server::Writable;
+            }
             Demote(name) => {
                 let reports = self.round(name).0;
                 let site = self.site_mut(name);
@@ -217,15 +236,15 @@ impl Sites {
         }
     }
 
-    fn promote(&mut self, name: Name) {
+    fn promote(&mut self, name: Name, is_test: bool) {
         let (global, other) = (self.world(name).global, name.other());
         if self.is_writable(name) && !changes::can_supersede(&global.links, &self.round(name).0) {
             return;
         }
         let upstream = global
             .upstream_site()
-            .filter(|_| self.responds(other) && self.is_writable(other));
-        let now = Timestamp::from_second(1000 * self.acts.len() as i64).unwrap();
+            .filter(|_| is_test || self.responds(other) && self.is_writable(other));
+        let now = self.now();
         let site = self.site_mut(name);
         let change = changes::promote(&site.config, upstream, now);
         patch(&mut site.config, &change);
@@ -257,6 +276,9 @@ impl Sites {
             Some(config) => self.site_mut(name).config = config,
             None if w.step() == Step::StartJob(Job::Promote) => {
                 self.site_mut(name).server = Server::Writable
+            }
+            None if matches!(w.step(), Step::StartJob(Job::Stop { .. })) => {
+                self.site_mut(name).server = Server::ReadOnly
             }
             None => return false,
         }
@@ -308,7 +330,12 @@ impl Sites {
                 "{self:?}"
             );
         }
+        // A promotion of a superseded site makes the other one read-only, which then offers the same choice.
+        let has_demotion = advice.iter().any(|it| matches!(it, Demote(_)));
         for act in advice {
+            if max_commands == 1 && has_demotion && matches!(act, Promote(_)) {
+                continue;
+            }
             assert!(max_commands > 0, "{self:?}");
             let mut next = self.clone();
             next.perform(act);
@@ -318,20 +345,45 @@ impl Sites {
 
     /// Describes the state. Terms grow without limit, so it has only their order.
     fn key(&self) -> String {
-        let [shop, west] = [Shop, West].map(|it| Links::of(&self.site(it).config).own.term);
-        let roles = [Shop, West].map(|it| (self.site(it).server, self.is_standby(it)));
+        let [shop, west] = [Shop, West].map(|it| self.own(it).term);
+        let roles = [Shop, West].map(|it| {
+            let other = Links::of(&self.site(it).config)
+                .others
+                .into_values()
+                .next()
+                .unwrap();
+            let recorded = (other.purpose, other.term > self.own(it).term);
+            (
+                self.site(it).server,
+                self.is_standby(it),
+                self.own(it).purpose,
+                recorded,
+            )
+        });
         format!("{roles:?} {:?} {}", shop.cmp(&west), self.is_cut)
     }
 }
 
 #[test]
 fn from_each_state_the_printed_commands_lead_to_one_writable_site_that_the_other_follows() {
-    let acts = [Shop, West].map(|it| [Promote(it), Demote(it), Lose(it), Boot(it)]);
+    let acts = [Shop, West].map(|it| {
+        [
+            Promote(it),
+            Test(it),
+            Edit(it),
+            Demote(it),
+            Lose(it),
+            Boot(it),
+        ]
+    });
     let mut seen = std::collections::BTreeSet::new();
     let mut queue = std::collections::VecDeque::from([Sites::after(&[])]);
     while let Some(sites) = queue.pop_front() {
         // Each other state leads to one of these when the hosts and the network return.
         if sites.responds(Shop) && sites.responds(West) {
+            let is_production =
+                |it| sites.is_writable(it) && sites.own(it).purpose != Some(Purpose::Test);
+            assert!(!is_production(Shop) || !is_production(West), "{sites:?}");
             sites.assert_heals(2);
             let mut without_slots = sites.clone();
             without_slots.begin(DropSlot(Shop));
@@ -350,14 +402,21 @@ fn from_each_state_the_printed_commands_lead_to_one_writable_site_that_the_other
 }
 
 #[test]
-fn only_a_promotion_in_its_absence_supersedes_a_site() {
-    let rows: [(&[Act], bool); 12] = [
+fn a_promotion_supersedes_a_site_unless_it_is_a_test() {
+    let rows: [(&[Act], bool); 19] = [
         (&[Promote(West)], true),
+        (&[Edit(West)], true),
+        (&[Promote(West), Promote(West)], true),
         (&[Promote(West), Lose(Shop), Boot(West)], true),
         (&[Cut, Promote(West)], true),
-        (&[Cut, Promote(West), Open], true),
-        (&[Cut, Promote(West), Boot(Shop), Open], true),
+        (&[Cut, Test(West), Open], true),
+        (&[Lose(Shop), Test(West), Boot(West)], true),
         (&[Cut, Promote(West), Lose(Shop), Demote(West), Open], true),
+        (&[Cut, Promote(West), Open, Promote(Shop)], true),
+        (&[Cut, Promote(West), Open], false),
+        (&[Cut, Edit(West), Open], false),
+        (&[Cut, Promote(West), Open, Cut], false),
+        (&[Cut, Promote(West), Boot(Shop), Open], false),
         (&[Lose(Shop), Promote(West)], false),
         (
             &[Lose(Shop), Promote(West), Boot(Shop), DropSlot(West)],
@@ -373,6 +432,7 @@ fn only_a_promotion_in_its_absence_supersedes_a_site() {
     ];
     for (acts, is_writable) in rows {
         let mut sites = Sites::after(acts);
+        assert!(is_writable || !sites.is_writable(Shop), "{sites:?}");
         sites.perform(Boot(Shop));
         assert_eq!(sites.is_writable(Shop), is_writable, "{sites:?}");
     }
@@ -385,10 +445,7 @@ fn only_a_promotion_in_its_absence_supersedes_a_site() {
 
 #[test]
 fn a_copy_retains_no_wal_and_the_printed_commands_end_its_link() {
-    for acts in [
-        &[Promote(West), Boot(Shop)][..],
-        &[Cut, Promote(West), Open],
-    ] {
+    for acts in [&[Promote(West), Boot(Shop)][..], &[Cut, Test(West), Open]] {
         let mut sites = Sites::after(acts);
         assert_eq!(sites.slots(West), [""; 0]);
         let [text, of_west] = [Shop, West].map(|it| sites.problem(it).unwrap().text);

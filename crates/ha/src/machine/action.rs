@@ -152,6 +152,9 @@ pub enum Action {
     ForgetNewerCopy,
     /// Remove the record that this standby runs on a former primary's data.
     ForgetFormerPrimary,
+    /// Record that the local WAL may be a history of this cluster's own, although the cluster follows another one now.
+    RememberDemotedCluster,
+    ForgetDemotedCluster,
     /// Publish the member key.
     PublishMember(Box<MemberData>),
     /// Write `/status`, if this member still leads.

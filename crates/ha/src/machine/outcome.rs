@@ -306,6 +306,7 @@ impl Machine {
                 format!("{} failed: {reason}", job.name()),
             ));
         }
+        let has_unverified_source = self.has_unverified_source(&job);
         match job {
             Job::Bootstrap | Job::PostBootstrap => {
                 let done = matches!(report, JobReport::Done | JobReport::Started { .. });
@@ -394,6 +395,9 @@ impl Machine {
                 self.stopped(reason, report, now, actions);
                 self.report_last_position(&job, actions);
             }
+        }
+        if has_unverified_source {
+            self.memory.divergence.cluster_demoted();
         }
     }
 

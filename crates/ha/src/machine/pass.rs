@@ -213,6 +213,10 @@ impl Machine {
         for warning in warnings {
             actions.push(Action::Log(LogLevel::Warning, warning.to_string()));
         }
+        // An agent starts with the configuration that its data directory has cached, so a member that was down notices this too.
+        if self.global.standby_cluster.is_none() && global.standby_cluster.is_some() {
+            self.memory.divergence.cluster_demoted();
+        }
         let section = config.value.get("postgresql");
         if self.global.standby_cluster != global.standby_cluster
             || self.postgresql_section.as_ref() != section
@@ -238,6 +242,7 @@ impl Machine {
         let before = self.read.is_cached.then(|| self.memory.clone());
         self.note_upgrade(now, actions);
         self.look_for_triggers();
+        self.note_cluster_demotion(actions);
         self.compare_with_store();
         self.compare_with_leader(now);
         self.name_standby_leader();

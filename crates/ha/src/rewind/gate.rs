@@ -141,22 +141,32 @@ impl Machine {
             );
             return Some((ProblemKind::NewerCopy, text));
         }
+        let past = match known.former_primary {
+            true => "was a primary",
+            false => "followed a primary of this cluster before its demotion",
+        };
         if known.is_unverifiable() {
+            let remedy = match self.global.standby_cluster {
+                Some(_) => {
+                    "Set standby_cluster.restore_command to read the archive of the primary cluster"
+                }
+                None => "Repair the archive",
+            };
             let text = format!(
-                "{me} was a primary, and may have rows that the current primary does not have. Their WAL cannot be compared, because the \
+                "{me} {past}, and may have rows that the current primary does not have. Their WAL cannot be compared, because the \
                  primary has removed it, and no restore_command has returned it. {me} keeps its data, and does not replicate or serve \
-                 reads. Repair the archive, or run `primacy reinit {scope} {me}`"
+                 reads. {remedy}, or run `primacy reinit {scope} {me}`"
             );
             return Some((ProblemKind::Diverged, text));
         }
         let has_failed = matches!(known.state, RewindState::Check { undecided: Some(_) });
         if has_failed
-            && known.former_primary
+            && known.has_own_history()
             && known.successor == Successor::Serving
             && self.memory.own_wal.lost().is_none()
         {
             let text = format!(
-                "{me} was a primary, and does not replicate or serve reads until its WAL has matched the current primary's. If that lasts, \
+                "{me} {past}, and does not replicate or serve reads until its WAL has matched the current primary's. If that lasts, \
                  check whether {me} can open a replication connection to that server. The log of its agent states the error"
             );
             return Some((ProblemKind::Diverged, text));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use primacy_config::SynchronousMode;
 use primacy_model::{Cluster, ControlState, DataDirectory, Member, Role, WalStatus};
 
-use super::state::{Divergence, LeaderKey, RewindState, Successor};
+use super::state::{Demotion, Divergence, LeaderKey, RewindState, Successor};
 use crate::decision::Job;
 use crate::machine::observation::comes_from;
 use crate::machine::{Action, Comparison, JobReport, Machine};
@@ -21,8 +21,8 @@ impl Machine {
         let Some(view) = &self.view else { return };
         let known = &mut self.memory.divergence;
         if let Some(wal) = &self.server.wal {
-            // A site that has returned may have given up the timelines of its `/history`.
-            let left_history = match wal.is_primary() || self.global.upstream_site().is_some() {
+            // A demoted cluster may have given up the timelines of its `/history`. The remote primary decides instead.
+            let left_history = match wal.is_primary() || remote::source(&self.global).is_some() {
                 true => None,
                 false => view.left_timeline_before(wal.timeline_in_use(), wal.position()),
             };
@@ -42,8 +42,11 @@ impl Machine {
         let leader = view.leader_name().filter(|it| **it != self.local.name);
         let leader_role = leader.and_then(|it| view.member(it)?.data.role);
         let (is_expected, is_serving) = match self.global.standby_cluster {
-            // With only an archive, a standby cluster has no server to compare with. Without a leader, any member may have to lead.
-            Some(_) => (remote::source(&self.global).is_some(), !view.is_unlocked()),
+            // With only an archive, a standby cluster has no server to compare with.
+            Some(_) => (
+                remote::source(&self.global).is_some(),
+                !view.is_unlocked() || super::has_verified_candidate(view, &self.local.name),
+            ),
             None => (leader.is_some(), leader_role == Some(Role::Primary)),
         };
         let is_primary = self.server.wal.as_ref().map(WalStatus::is_primary);
@@ -145,13 +148,17 @@ impl Machine {
         };
         let receiver = wal.receiver.as_ref();
         let needs_proof = known.needs_proof() || self.server.diverged;
+        if known.demotion == Demotion::Deferred {
+            known.remote_compared_at = None;
+            return;
+        }
         if receiver.is_some_and(|receiver| receiver.status == "streaming") && !needs_proof {
             let sender = receiver.and_then(|receiver| receiver.sender_host.as_deref());
             known.has_matched_remote |= self
                 .global
                 .upstream_hosts()
                 .any(|host| Some(host) == sender);
-            // A replica that has missed the end of a test can stream the other site's WAL from its leader onto different data.
+            // A replica whose agent has missed a whole test can stream the other site's WAL from its leader onto different data.
             if known.has_matched_remote || self.global.upstream_site().is_none() {
                 known.remote_compared_at = None;
                 known.streamed();
@@ -174,6 +181,11 @@ impl Machine {
         self.memory.divergence.former_primary
     }
 
+    /// Returns whether the local WAL may be a history that the cluster gives up.
+    pub fn may_have_own_history(&self) -> bool {
+        self.memory.divergence.has_own_history()
+    }
+
     /// Records the result of a comparison.
     pub(crate) fn compared(&mut self, report: JobReport, now: Moment) {
         let is_at_rest = self.is_standby_at_rest();
@@ -184,7 +196,7 @@ impl Machine {
             JobReport::OtherSystem(system) => known.other_system = Some(system.clone()),
             JobReport::Compared(Comparison::Unverifiable) => {
                 known.other_system = None;
-                known.is_unverifiable = known.former_primary;
+                known.is_unverifiable = known.has_own_history();
             }
             JobReport::Compared(Comparison::Diverged | Comparison::Same) | JobReport::SameToEnd => {
                 known.other_system = None;
@@ -211,6 +223,9 @@ impl Machine {
         let has_matched = known.state == RewindState::NotNeeded;
         known.has_matched_remote |= has_matched;
         known.former_primary &= !has_matched;
+        if has_matched && known.demotion == Demotion::Unverified {
+            known.demotion = Demotion::Settled;
+        }
     }
 
     /// Keeps a previous agent's findings about the WAL until the server is compared again, is rewound, or becomes a primary.

@@ -1,5 +1,6 @@
 //! Detects and repairs divergence from the leader's WAL.
 
+mod demoted_cluster;
 mod gate;
 mod machine;
 pub(crate) mod state;
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 use primacy_model::{Cluster, ControlState, Member, Role};
 
+pub(crate) use self::demoted_cluster::awaits_leader;
+use self::demoted_cluster::{has_verified_candidate, witness};
 use self::state::RewindState;
 use crate::bootstrap;
 use crate::decision::{Job, Source, Step};
@@ -28,7 +31,7 @@ const TRIES_BEFORE_START: u32 = 20;
 enum Primary<'a> {
     /// The leader of this cluster.
     Leader(&'a Member),
-    /// The remote primary of a standby cluster.
+    /// The remote primary of a standby cluster, or a server with its WAL.
     Remote(Source),
 }
 
@@ -79,15 +82,8 @@ pub(crate) fn is_to_be_compared(s: &Situation<'_>) -> bool {
 }
 
 /// Returns whether this member of a standby cluster must not connect to its upstream before its WAL has matched the remote server's.
-///
-/// That holds for a former primary. It also holds for each member that is about to connect to a linked site, because the member may have
-/// followed a primary of its own site during a test or a split brain.
-pub(crate) fn awaits_remote(s: &Situation<'_>, cluster: &Cluster) -> bool {
-    let known = &s.memory.divergence;
-    let is_first_contact = s.global.upstream_site().is_some()
-        && remote::follows_remote(s, cluster)
-        && !known.has_matched_remote;
-    remote::source(s.global).is_some() && (known.needs_proof() || is_first_contact)
+pub(crate) fn awaits_remote(s: &Situation<'_>) -> bool {
+    remote::source(s.global).is_some() && s.memory.divergence.needs_proof()
 }
 
 /// Returns whether WAL may still arrive. An idle receiver stays in the state "waiting" indefinitely.
@@ -135,7 +131,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         RewindState::AwaitingReplay => check(s, &primary, why),
         RewindState::Initial if stopped => check(s, &primary, why),
         RewindState::Initial | RewindState::NotNeeded
-            if !receives(s) && !s.is_primary() && awaits_remote(s, cluster) =>
+            if !receives(s) && !s.is_primary() && awaits_remote(s) =>
         {
             check(s, &primary, why)
         }
@@ -152,8 +148,12 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
             None
         }
         RewindState::Check {
-            undecided: Some((at, _)),
-        } if s.now >= at + retry => check(s, &primary, why),
+            undecided: Some((at, tries)),
+        } if s.now >= at + retry => {
+            // Only the remote primary can show a divergence, so the two sources alternate.
+            let witness = witness(s, cluster).filter(|_| tries % 2 == 1);
+            check(s, &witness.map_or(primary, Primary::Remote), why)
+        }
         RewindState::Check {
             undecided: Some((at, _)),
         } if stopped => {

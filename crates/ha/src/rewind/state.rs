@@ -48,6 +48,19 @@ pub(super) enum Successor {
     Serving,
 }
 
+/// Whether the local WAL may come from a primary of this cluster, although the cluster has been demoted to follow another one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Demotion {
+    /// The WAL has matched or was replaced, so a marker is outdated.
+    Settled,
+    /// This agent has seen no demotion. A previous one may have left a marker.
+    #[default]
+    NotSeen,
+    /// The comparison must wait, because the cluster's own primary still runs, or a new copy needs its source's WAL first.
+    Deferred,
+    Unverified,
+}
+
 /// Everything that a member knows about the question whether its WAL has diverged. Other modules only report what has happened.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Divergence {
@@ -58,9 +71,10 @@ pub struct Divergence {
     pub(super) found_earlier: bool,
     /// A primary wrote the local WAL. It has not matched a later primary's by content. That it streams is no proof.
     pub(super) former_primary: bool,
-    /// For a former primary: who could confirm its WAL now.
+    pub(super) demotion: Demotion,
+    /// For a member with a history of its own: who could confirm its WAL now.
     pub(super) successor: Successor,
-    /// The last comparison of a former primary found no record that both servers have.
+    /// The last comparison of a member with a history of its own found no record that both servers have.
     pub(super) is_unverifiable: bool,
     /// In a race with votes: the later primary that `/sync` names, if this member is a former primary.
     pub(super) superseded_by: Option<MemberName>,
@@ -111,23 +125,31 @@ impl Divergence {
         self.has_diverged() || self.found_earlier
     }
 
+    /// Returns whether this member was a primary, or followed a primary of a cluster that has been demoted since.
+    pub(crate) fn has_own_history(&self) -> bool {
+        self.former_primary || self.demotion == Demotion::Unverified
+    }
+
+    /// Returns whether this member has a history of its own, and another server may write WAL that it must match.
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.has_own_history() && self.successor != Successor::Nobody
+    }
+
     /// Returns whether the local WAL may be a history of its own, which only a comparison by content can rule out. A standby that has only
     /// ever followed has none.
     pub(crate) fn needs_proof(&self) -> bool {
-        self.former_primary || self.found_earlier
+        self.has_own_history() || self.found_earlier
     }
 
-    /// Returns whether this former primary needs a new copy, unless the missing WAL returns to the archive.
+    /// Returns whether this member needs a new copy, unless the missing WAL returns to the archive.
     pub(crate) fn is_unverifiable(&self) -> bool {
-        self.former_primary && self.is_unverifiable
+        self.has_own_history() && self.is_unverifiable
     }
 
     /// Returns whether the server must not call `restore_command`. The archive has the successor's WAL, which PostgreSQL would replay onto
     /// other data if only its position and the number of its timeline fit.
     pub fn withholds_archive(&self) -> bool {
-        self.was_found()
-            || self.is_unverifiable()
-            || self.former_primary && self.successor != Successor::Nobody
+        self.was_found() || self.is_unverifiable() || self.is_unverified()
     }
 
     /// Returns why the rows of this server may differ from the leader's.
@@ -149,9 +171,12 @@ impl Divergence {
             let text = "my WAL has diverged from the last leader's, so it may lack acknowledged commits whatever its position";
             return Some((Rule::RaceDiverged, text.to_owned()));
         }
-        let is_replaced = self.former_primary && self.successor == Successor::Serving;
+        let is_replaced = self.has_own_history() && self.successor == Successor::Serving;
         (is_replaced || self.is_unverifiable()).then(|| {
-            let text = "I was a primary, and my WAL has not matched that of the primary that has replaced me";
+            let text = match self.former_primary {
+                true => "I was a primary, and my WAL has not matched that of the primary that has replaced me",
+                false => "my cluster was demoted, and my WAL has not matched that of the present primary",
+            };
             (Rule::RaceReplacedPrimary, text.to_owned())
         })
     }
@@ -174,6 +199,7 @@ impl Divergence {
     pub(crate) fn ran_as_primary(&mut self) {
         self.is_unverifiable = false;
         self.other_system = None;
+        self.demotion = Demotion::Settled;
         self.former_primary = true;
         self.state = RewindState::Initial;
     }
@@ -181,6 +207,12 @@ impl Divergence {
     /// Records that the files show a primary's data. A comparison since then takes precedence.
     pub(crate) fn saw_files_of_a_primary(&mut self) {
         self.former_primary |= self.state == RewindState::Initial;
+    }
+
+    /// Records that the local WAL may come from a primary of this cluster, which is a standby cluster now.
+    pub(crate) fn cluster_demoted(&mut self) {
+        self.demotion = Demotion::Deferred;
+        self.has_matched_remote = false;
     }
 
     pub(crate) fn demoted(&mut self) {
@@ -203,6 +235,7 @@ impl Divergence {
         self.is_unverifiable = false;
         self.has_matched_remote = true;
         self.other_system = None;
+        self.demotion = Demotion::Settled;
         self.former_primary = false;
         self.state = RewindState::NotNeeded;
     }
@@ -213,6 +246,7 @@ impl Divergence {
 
     pub(crate) fn rewound(&mut self) {
         self.has_matched_remote = true;
+        self.demotion = Demotion::Settled;
         self.former_primary = false;
         self.state = RewindState::Succeeded;
     }

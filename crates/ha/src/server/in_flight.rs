@@ -127,6 +127,15 @@ pub(crate) fn decide(
         return Ok(Step::CancelJob);
     }
 
+    if matches!(job.job, Job::CheckDivergence { .. }) && owner && s.global.standby_cluster.is_none()
+    {
+        why.record(
+            Rule::LeaderPromote,
+            "the standby cluster is promoted, which must not wait for a comparison with a lost remote primary",
+        );
+        return Ok(Step::CancelJob);
+    }
+
     // A copy takes its request when it begins, so this request is a later one.
     if let Some(PendingOperation::Reinitialize { force: true, .. }) = s.memory.operation {
         why.record(

@@ -70,29 +70,6 @@ fn follow_upstream_of_a_standby_leader_is_the_remote_primary() {
 }
 
 #[test]
-fn divergence_compare_precedes_the_first_stream_from_a_linked_site() {
-    let linked = |state| {
-        leading().with(|w| {
-            w.global
-                .links
-                .others
-                .insert("shop".into(), Default::default());
-            w.wal().receiver = None;
-            w.memory.follow.configured = None;
-            w.memory.divergence.set(state);
-        })
-    };
-    // A stream from the former standby leader has left this state.
-    linked(RewindState::NotNeeded).because(Rule::DivergenceCompare);
-    let unreachable = linked(RewindState::Check {
-        undecided: Some((NOW, 1)),
-    });
-    assert_eq!(remote(&unreachable.step()).connection, None);
-    let rewound = unreachable.with(|w| w.memory.divergence.rewound());
-    assert!(remote(&rewound.step()).connection.is_some());
-}
-
-#[test]
 fn standby_cluster_without_a_host_reads_the_archive() {
     let world = leading().with(|w| {
         w.global.standby_cluster = Some(StandbyCluster {
@@ -165,6 +142,18 @@ fn standby_cluster_members_race_for_the_lock() {
         behind.step(),
         Step::Store(StoreStep::AcquireLeader { .. })
     ));
+}
+
+/// The last leader of a demoted cluster may have published WAL that was given up since.
+#[test]
+fn race_lag_does_not_count_for_a_member_of_a_standby_cluster_that_streams() {
+    for streams in [true, false] {
+        let mut w = unlocked("pg2").peers(&[("pg3", Some(POSITION.0))]);
+        w.cluster.status.optime.0 = POSITION.0 + (1 << 30);
+        w.wal().receiver.take_if(|_| !streams);
+        let acquires = matches!(w.step(), Step::Store(StoreStep::AcquireLeader { .. }));
+        assert_eq!(acquires, streams);
+    }
 }
 
 #[test]
@@ -242,6 +231,15 @@ fn leader_promote_when_a_standby_cluster_becomes_independent() {
 }
 
 #[test]
+fn leader_promote_does_not_wait_for_a_comparison_with_the_remote_primary() {
+    let source = super::remote::source(&leading().global).unwrap();
+    let world = leading().job(Job::CheckDivergence { source });
+    assert_eq!(world.step(), Step::Wait);
+    let world = world.with(|w| w.global.standby_cluster = None);
+    assert_eq!(world.because(Rule::LeaderPromote), Step::CancelJob);
+}
+
+#[test]
 fn start_replica_behind_the_remote_primary() {
     let world = leading().stopped(ControlState::ShutDown).with(|w| {
         w.memory.divergence.set(RewindState::NotNeeded);
@@ -292,7 +290,9 @@ fn divergence_compare_before_a_former_primary_connects() {
         assert_eq!(remote(&step).connection, None);
         let step = former(standby("pg2"), is_paused).step();
         assert_eq!(*target(&step), Upstream::Nobody);
-        let idle = former(leading(), is_paused).with(|w| w.wal().receiver = None);
+        let mut idle = former(leading(), is_paused).with(|w| w.wal().receiver = None);
+        let upstream = target(&idle.step()).clone();
+        idle.memory.follow.configured = idle.server.process.postmaster().map(|it| (upstream, it));
         assert_matches!(idle.step(), Step::StartJob(Job::CheckDivergence { .. }));
     }
     // Without a server to compare with, the member would wait for ever.

@@ -189,7 +189,12 @@ impl Driver {
                     wal.synchronous_standby_names = names.clone().unwrap_or_default();
                 }
             }
-            Step::Local(LocalStep::Follow(Upstream::Nobody)) => {
+            Step::Local(LocalStep::Follow(
+                Upstream::Nobody
+                | Upstream::Remote(crate::Remote {
+                    connection: None, ..
+                }),
+            )) => {
                 if let Some(wal) = &mut self.server.wal {
                     wal.receiver = None;
                 }

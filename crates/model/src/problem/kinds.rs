@@ -138,14 +138,14 @@ kinds! {
         "If the availability zone that the message names failed, no member would accept writes. Either some commits exist only in that zone, or no member in another zone is eligible for promotion, or the embedded store would lose its quorum."
         => "Run `primacy check`, which names the cause. If commits exist only in that zone, run `primacy edit-config -s synchronous_cross_site=prefer_remote`. If no member in another zone can be promoted, start or add one. If the embedded store would lose its quorum, start any voting member that is down, or replace a voting member with a witness in a third zone.";
     BothSitesWritable "site.both-writable" Critical:
-        "Split brain: a primary cluster and the cluster that was its standby cluster both accept writes, so their data diverges. This is expected while you have promoted the standby cluster for a disaster recovery test."
+        "Split brain: a primary cluster and the cluster that was its standby cluster both accept writes, so their data diverges. This is expected while you have promoted the standby cluster for a disaster recovery test. After a failover, it lasts only while the replaced cluster is in maintenance mode."
         => "Choose the cluster whose commits you give up, and run `primacy demote-cluster` on one of its members. Its agents save those commits to files, but only if `pg_wal` still has their WAL. After a long split brain, take a dump of that cluster first.";
     NoSiteWritable "site.none-writable" Critical:
         "This cluster is a standby cluster, and the cluster from which it replicates accepts no writes either. Applications can therefore write to neither cluster."
         => "Run `primacy check`. If both clusters are standby clusters, it names the one with the most WAL: run `primacy promote-cluster` there, unless `primacy switchover-site` is still running. Otherwise run `primacy check` on a member of the other cluster to find out why that cluster accepts no writes.";
     SiteSuperseded "site.superseded" Critical:
-        "The standby cluster was promoted while this cluster was down. This cluster stays read-only to prevent split brain."
-        => "If the applications now use the other cluster, run `primacy demote-cluster` here, which gives up the commits that only this cluster has. If the promotion was only a test, or the other cluster has failed permanently, run `primacy promote-cluster` here to accept writes again.";
+        "The standby cluster was promoted in place of this cluster. This cluster stays read-only to prevent split brain."
+        => "If the applications now use the other cluster, run `primacy demote-cluster` here, which gives up the commits that only this cluster has. If the promotion was a mistake, or the other cluster has failed permanently, run `primacy promote-cluster` here to accept writes again. The other cluster then becomes read-only.";
     SiteDisconnected "site.disconnected" Warning:
         "Replication between a primary cluster and its standby cluster is interrupted, so the data for disaster recovery is getting out of date. The other cluster does not respond, does not stream from this cluster, or has returned after a failure and has not been demoted to a standby cluster yet."
         => "Run `primacy check` in both clusters: it prints the next command to run. Also check that the firewalls allow connections to PostgreSQL's port between the two clusters, in both directions.";

@@ -23,6 +23,8 @@ pub enum WalMarker {
     NewerCopy,
     /// A former primary was started as a standby, and its WAL has not been compared with a later primary's.
     FormerPrimary,
+    /// The member's cluster has become a standby cluster, and the WAL has not been compared with the other cluster's.
+    DemotedCluster,
 }
 
 impl WalMarker {
@@ -45,6 +47,10 @@ impl WalMarker {
                 "The server here was a primary before it was a standby, and its WAL was not compared with that of a later \
                  primary since. The agent removes this file once it is, or streams from one.\n"
             }
+            WalMarker::DemotedCluster => {
+                "This member's cluster was a primary cluster, so the WAL here may differ from that of the cluster that it follows now. \
+                 The agent removes this file once the WAL has matched, or was rewound.\n"
+            }
         };
         let mode = files::data_file_mode(data_dir);
         files::write_if_changed(&self.file(data_dir), text, mode).map(drop)
@@ -55,6 +61,7 @@ impl WalMarker {
             WalMarker::Diverged => "primacy.diverged",
             WalMarker::NewerCopy => "primacy.newer_copy",
             WalMarker::FormerPrimary => "primacy.former_primary",
+            WalMarker::DemotedCluster => "primacy.demoted_cluster",
         })
     }
 }
@@ -77,7 +84,7 @@ impl Server {
                 self.keep_unarchived_wal(&until).await?;
                 Instant::now() + FILES_TIMEOUT
             }
-            WalMarker::Diverged | WalMarker::NewerCopy => deadline,
+            WalMarker::Diverged | WalMarker::NewerCopy | WalMarker::DemotedCluster => deadline,
         };
         let file = marker.file(&self.settings().data_dir);
         self.disk("removing a marker of the WAL", deadline, move || {

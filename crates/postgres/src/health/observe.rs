@@ -49,6 +49,7 @@ struct Files {
     diverged: bool,
     newer_copy: bool,
     former_primary: bool,
+    demoted_cluster: bool,
     asked_to_promote: bool,
     altered_at: Option<jiff::Timestamp>,
     /// Free bytes on the disk of `pg_wal`.
@@ -92,6 +93,7 @@ impl Server {
                 diverged: false,
                 newer_copy: false,
                 former_primary: false,
+                demoted_cluster: false,
                 asked_to_promote: false,
                 altered_at: None,
                 free_for_wal: None,
@@ -115,6 +117,7 @@ impl Server {
             diverged: files.diverged,
             newer_copy: files.newer_copy,
             former_primary: files.former_primary,
+            demoted_cluster: files.demoted_cluster,
             altered_at: files.altered_at,
             upstream_hosts: self.memory(|memory| {
                 memory.host_order.take_if(|_| !files.recovery_signal);
@@ -284,6 +287,7 @@ fn read_files(settings: &Settings, last: Option<PostmasterIdentity>) -> Files {
         diverged: WalMarker::Diverged.is_set(data_dir),
         newer_copy: WalMarker::NewerCopy.is_set(data_dir),
         former_primary: WalMarker::FormerPrimary.is_set(data_dir),
+        demoted_cluster: WalMarker::DemotedCluster.is_set(data_dir),
         asked_to_promote,
         altered_at: (data_dir
             .join(AUTO_CONF)

@@ -6,14 +6,14 @@ use primacy_model::link::{self, Announcement, Answer};
 use primacy_model::{Lsn, Timeline};
 use tokio::time::Instant;
 
-use crate::{Conninfo, Error, HistoryLine, Server, WalsenderClient};
+use crate::{Conninfo, Error, OperationLimit, Server, WalsenderClient};
 
 impl Server {
-    /// Returns the state of one server. With `local`, also finds out whether that timeline is an ancestor of the server's.
+    /// Returns the state of one server. With the end of the `local` WAL, also finds out where a writable server has left that WAL.
     pub async fn ask_site(
         &self,
         server: &Conninfo,
-        local: Option<Timeline>,
+        local: Option<(Timeline, Lsn)>,
         deadline: Instant,
     ) -> Result<Answer, Error> {
         let settings = self.settings();
@@ -33,23 +33,21 @@ impl Server {
             })?;
         let is_writable = client.show("transaction_read_only", deadline).await? == "off";
         let identity = client.identify_system(deadline).await?;
-        let (mut lacks_local_timeline, mut fork) = (false, None);
-        // An unreadable history must not hide that the server accepts writes.
+        let mut fork = None;
+        // WAL that cannot be compared must not hide that the server accepts writes.
         if let Some(local) = local.filter(|_| is_writable)
-            && let Ok(theirs) = client.history(identity.timeline, deadline).await
+            && let Ok(source) = self.identify_source(client, server, deadline).await
         {
-            let own = self.local_history(local, deadline).await.ok().flatten();
-            fork = (own.as_ref().map(|it| it.0.as_slice()))
-                .or((local == Timeline(1)).then_some(&[]))
-                .and_then(|own| fork_of(own, &theirs));
-            lacks_local_timeline =
-                !is_ancestor(local, &own.map(|it| it.0).unwrap_or_default(), &theirs);
+            // The rounds are too frequent for `restore_command`.
+            let mut source = source.without_archive();
+            let until = OperationLimit::deadline(deadline);
+            let found = Box::pin(self.verified_fork(local, &mut source, &until)).await;
+            fork = found.ok().flatten();
         }
         Ok(Answer {
             announcement,
             is_writable,
             position: (identity.timeline, identity.lsn),
-            lacks_local_timeline,
             fork,
         })
     }
@@ -68,27 +66,4 @@ impl Server {
             .map(|(slot, host)| (slot.into(), host.into()))
             .collect())
     }
-}
-
-/// Returns where the histories of two primaries part. If they are equal, both were promoted at the same position.
-fn fork_of(own: &[HistoryLine], theirs: &[HistoryLine]) -> Option<Lsn> {
-    let pairs = own.iter().zip(theirs);
-    let shared = pairs
-        .take_while(|(a, b)| (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn))
-        .count();
-    let line = match (own.get(shared), theirs.get(shared)) {
-        (Some(a), Some(b)) if a.timeline == b.timeline => {
-            return Some(a.switch_lsn.min(b.switch_lsn));
-        }
-        (Some(line), None) | (None, Some(line)) => line,
-        _ => own[..shared].last()?,
-    };
-    Some(line.switch_lsn)
-}
-
-/// `own` is the history of `timeline`.
-fn is_ancestor(timeline: Timeline, own: &[HistoryLine], theirs: &[HistoryLine]) -> bool {
-    theirs.iter().any(|it| it.timeline == timeline)
-        && (own.iter().zip(theirs))
-            .all(|(a, b)| (a.timeline, a.switch_lsn) == (b.timeline, b.switch_lsn))
 }

@@ -15,12 +15,13 @@ pub(super) const CONTROL: &str = "global/pg_control";
 pub(super) const DISABLED_CONTROL: &str = "global/pg_control.old";
 
 /// The top-level files that describe the old server or its WAL.
-const OBSOLETE_ENTRIES: [&str; 12] = [
+const OBSOLETE_ENTRIES: [&str; 13] = [
     "backup_label.old",
     "backup_manifest",
     "current_logfiles",
     "postmaster.opts",
     "postmaster.pid",
+    "primacy.demoted_cluster",
     "primacy.diverged",
     "primacy.former_primary",
     "primacy.inherited_wal",

@@ -180,6 +180,19 @@ impl Server {
         self.check_against(remote, true, deadline).await
     }
 
+    /// Returns whether the local timeline is one of the remote primary's history, and no twin of one. Returns `None` if that is unknown.
+    pub async fn shares_timeline(&self, remote: &Conninfo, deadline: Instant) -> Option<bool> {
+        let local = self.local_position(deadline).await?;
+        let mut upstream = self.find_upstream(remote, true, deadline).await.ok()?;
+        let until = OperationLimit::deadline(deadline + ARCHIVE_TIMEOUT);
+        let mine = self.ancestors(local.timeline, deadline).await.ok()?;
+        if fork(&lineage(&mine, local.timeline), &upstream.wal.lineage)?.0 != local.timeline {
+            return Some(false);
+        }
+        let found = self.verified_fork((local.timeline, local.lsn), &mut upstream.wal, &until);
+        Some(found.await.ok()??.0 == local.timeline)
+    }
+
     async fn check_against(
         &self,
         hosts: &Conninfo,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use primacy_model::{Lsn, Timeline, chain};
 use tokio::time::Instant;
 
-use super::history::{Lineage, lineage, timeline_of_segment};
+use super::history::{Lineage, fork, lineage, timeline_of_segment};
 use super::pages::{Segment, Sizes};
 use super::{ValidWal, segment_name};
 use crate::{
@@ -46,10 +46,21 @@ pub(crate) enum Content {
     NotLocal,
 }
 
+/// What the local `restore_command` can show of the source's WAL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Archive {
+    /// The source writes to that archive.
+    Shared,
+    /// The archive may have only this site's WAL, which would match itself. Only timelines that cannot have a local twin count.
+    MaybeOwn,
+    Unused,
+}
+
 /// A server of the same system, with whose WAL the local one is compared.
 pub(crate) struct WalSource {
     client: WalsenderClient,
     sizes: Sizes,
+    archive: Archive,
     /// Its timeline and the end of its WAL when the connection was opened.
     pub(crate) identity: SystemIdentity,
     pub(crate) history: Vec<HistoryLine>,
@@ -66,6 +77,23 @@ struct Tail {
 }
 
 impl WalSource {
+    pub(crate) fn without_archive(self) -> Self {
+        WalSource {
+            archive: Archive::Unused,
+            ..self
+        }
+    }
+
+    /// Returns whether the archive's file for this position is one of the source.
+    fn has_archived(&self, mine: &Lineage, position: Lsn) -> bool {
+        let timeline = timeline_of_segment(&self.lineage, position, self.sizes.segment);
+        match self.archive {
+            Archive::Shared => true,
+            Archive::MaybeOwn => timeline == Timeline(1) || mine.iter().all(|it| it.0 != timeline),
+            Archive::Unused => false,
+        }
+    }
+
     /// Compares `mine`, the local bytes at `start`, with the source's. They must lie within one segment.
     pub(crate) async fn compare(
         &mut self,
@@ -88,6 +116,11 @@ fn difference(start: Lsn, mine: &[u8], theirs: &[u8]) -> Content {
 }
 
 impl Server {
+    /// Records that the sources of comparisons belong to another cluster, whose archive `restore_command` may not read.
+    pub fn set_has_own_archive(&self, has_own_archive: bool) {
+        self.memory(|memory| memory.has_own_archive = has_own_archive);
+    }
+
     /// Connects to `server` for a comparison.
     pub(crate) async fn open_source(
         &self,
@@ -112,6 +145,10 @@ impl Server {
         let sizes = self.control_file(deadline).await?.wal_sizes();
         Ok(WalSource {
             client,
+            archive: match self.memory(|memory| memory.has_own_archive) {
+                true => Archive::MaybeOwn,
+                false => Archive::Shared,
+            },
             sizes: sizes.ok_or_else(|| {
                 Error::NotPossible("the control file does not have the sizes of the WAL".into())
             })?,
@@ -119,6 +156,30 @@ impl Server {
             identity,
             history,
         })
+    }
+
+    /// Returns the last timeline that the source shares with the local WAL, and where the first of them left it or ends. `local` is the end
+    /// of the local WAL. Returns `None` if the WAL before that position cannot be compared.
+    ///
+    /// The histories name the latest possible fork. If the content before it differs, both servers have created a timeline of that number.
+    pub(crate) async fn verified_fork(
+        &self,
+        (timeline, end): (Timeline, Lsn),
+        source: &mut WalSource,
+        until: &OperationLimit,
+    ) -> Result<Option<(Timeline, Lsn)>, Error> {
+        let mine = lineage(&self.ancestors(timeline, until.deadline).await?, timeline);
+        let end = end.min(source.identity.lsn);
+        let mut found = fork(&mine, &source.lineage).map(|(shared, at)| (shared, at.min(end)));
+        // No promotion has created the first timeline, so it has no twin.
+        while let Some((shared, at)) = found.filter(|it| it.0 != Timeline(1)) {
+            found = match self.compare_content(&mine, at, source, until).await? {
+                Content::Same => break,
+                Content::DiffersAt(_) => mine.iter().copied().rfind(|it| it.0 < shared),
+                Content::NotOnSource | Content::NotLocal => None,
+            };
+        }
+        Ok(found)
     }
 
     /// Compares the last local records before `end` with those of the source, or of its archive. The result is [`Content::Same`] only if
@@ -182,7 +243,7 @@ impl Server {
             };
             let (start, stop) = (Lsn(tail.range.start), Lsn(tail.range.end));
             let mut found = source.compare(start, &tail.bytes, soon()).await?;
-            if found == Content::NotOnSource && uses_archive {
+            if found == Content::NotOnSource && uses_archive && source.has_archived(mine, start) {
                 let archived =
                     self.read_archived(&source.lineage, tail.range, sizes.segment, until);
                 found = match archived.await {

@@ -264,6 +264,87 @@ server_test!(
     }
 );
 
+/// Returns a stopped primary, and two standbys that were both promoted at the end of its WAL.
+async fn twins(scratch: &Scratch) -> (Node, Node, Node) {
+    let old = scratch.primary("pg1").await;
+    let shop = scratch.standby("pg2", &old).await;
+    let west = scratch.standby("pg3", &old).await;
+    old.stop(StopMode::Fast).await;
+    let shutdown = old.server.control_file(soon()).await.unwrap().data;
+    for node in [&shop, &west] {
+        node.until("the shutdown checkpoint", |seen| {
+            let wal = seen.wal.as_ref();
+            wal.is_some_and(|wal| wal.replay_lsn > shutdown.checkpoint_lsn)
+        })
+        .await;
+        node.server.promote(soon()).await.unwrap();
+        node.until_primary().await;
+        node.sql("CREATE TABLE t AS SELECT generate_series(1, 100)");
+    }
+    (old, shop, west)
+}
+
+server_test!(rewinding, the_fork_of_two_sites_is_found_by_content, {
+    let scratch = Scratch::new();
+    let (old, shop, west) = twins(&scratch).await;
+    // The histories now suggest that the sites share timeline 2.
+    shop.stop(StopMode::Fast).await;
+    shop.start(Some(&old)).await;
+    shop.server.promote(soon()).await.unwrap();
+    shop.until_primary().await;
+    let remote = shop.conninfo();
+    let own = west.server.local_position(soon()).await.unwrap();
+    let history = west.server.local_history(own.timeline, soon()).await;
+    let promoted_at = history.unwrap().unwrap().0[0].switch_lsn;
+    let mut settings = (*shop.server.settings()).clone();
+    let announcement = r#"{"site": {"name": "shop"}}"#;
+    (settings.parameters).insert(primacy_model::link::PARAMETER.into(), announcement.into());
+    shop.server.replace_settings(settings);
+    shop.server.write_files(None, soon()).await.unwrap();
+    shop.server.reload(soon()).await.unwrap();
+    let deadline = soon();
+    let answer = loop {
+        match (west
+            .server
+            .ask_site(&remote, Some((own.timeline, own.lsn)), soon()))
+        .await
+        {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
+            answer => break answer.unwrap(),
+        }
+    };
+    assert_eq!(answer.fork, Some((Timeline(1), promoted_at)));
+    assert_eq!(
+        west.server.shares_timeline(&remote, soon()).await,
+        Some(false)
+    );
+    assert_eq!(
+        old.server.shares_timeline(&remote, soon()).await,
+        Some(true)
+    );
+});
+
+server_test!(rewinding, the_own_archive_of_a_site_confirms_no_twin, {
+    let scratch = Scratch::new();
+    let (_old, shop, west) = twins(&scratch).await;
+    west.stop(StopMode::Fast).await;
+    let wal = shop.data_dir.join("pg_wal");
+    let removed = shop.sql("SELECT pg_walfile_name(pg_switch_wal())");
+    shop.sql("CREATE TABLE later ()");
+    std::fs::remove_file(wal.join(removed)).unwrap();
+    let settings = west.data_dir.join("postgresql.auto.conf");
+    let text = std::fs::read_to_string(&settings).unwrap();
+    let archive = west.data_dir.join("pg_wal");
+    let command = format!("restore_command = 'cp {}/%f %p'", archive.display());
+    std::fs::write(settings, format!("{text}{command}\n")).unwrap();
+    west.server.set_has_own_archive(true);
+    let found = (west
+        .server
+        .check_remote_divergence(&shop.conninfo(), soon()))
+    .await;
+    assert_eq!(found, Divergence::Unverifiable);
+});
+
 server_test!(rewinding, a_comparison_needs_a_record_and_no_sql_login, {
     let scratch = Scratch::new();
     let old = scratch.primary("pg1").await;

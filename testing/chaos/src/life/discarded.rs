@@ -42,7 +42,7 @@ impl Life {
     async fn promote_for_test(&self) -> Result<()> {
         self.clients.set_unrecorded(Node::hosts(&self.west));
         self.hosts
-            .run(self.west[0].host, "primacy promote-cluster --force")
+            .run(self.west[0].host, "primacy promote-cluster --test --force")
             .await?
             .success()?;
         let roles = poll("west to settle", async || {

@@ -149,6 +149,8 @@ impl World {
             Action::RememberNewerCopy => self.servers[node].disk.newer_copy = true,
             Action::ForgetNewerCopy => self.servers[node].disk.newer_copy = false,
             Action::ForgetFormerPrimary => self.servers[node].disk.former_primary = false,
+            // The simulated WAL always matches the other site's, so a lost marker changes nothing.
+            Action::RememberDemotedCluster | Action::ForgetDemotedCluster => {}
             Action::PublishMember(data) => {
                 let ttl = self
                     .machine(node)

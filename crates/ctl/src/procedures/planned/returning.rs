@@ -67,7 +67,7 @@ pub(crate) async fn plan(
 }
 
 /// Describes what the demotion gives up. In a switch by hand, the other site is promoted afterwards, and nothing is lost.
-pub(crate) fn notes(scope: &str, demotion: &Demotion) -> Vec<String> {
+pub(crate) fn notes(scope: &str, config: &Map, demotion: &Demotion) -> Vec<String> {
     let Some(upstream) = demotion
         .upstream
         .as_ref()
@@ -90,14 +90,9 @@ pub(crate) fn notes(scope: &str, demotion: &Demotion) -> Vec<String> {
             "{name} does not respond. {scope} stays read-only, and follows {name} when it responds. Then run `primacy check {scope}`."
         ));
     }
-    if demotion.stops_archive {
-        let has = if upstream.has_forked {
-            "has"
-        } else {
-            "may have"
-        };
+    if upstream.has_forked && changes::reads_archive(config) {
         notes.push(format!(
-            "The WAL archive of {scope} {has} a timeline that {name} lacks, so {scope} stops using that archive. Its files stay. When \
+            "The WAL archive of {scope} has a timeline that {name} lacks, so {scope} stops using that archive. Its files stay. When \
              {scope} is the primary site again, enable backups with an empty repository."
         ));
     }

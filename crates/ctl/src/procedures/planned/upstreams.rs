@@ -114,8 +114,8 @@ fn risk(name: &str, status: &Status, upstreams: &[UpstreamResult]) -> Option<Str
     );
     if upstream.accepts_writes == Some(true) {
         Some(format!(
-            "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}. If a linked site \
-             is lost afterwards, repeat `promote-cluster`, so that it stays read-only when it returns"
+            "the upstream {address} still accepts writes: after the promotion, both sites will. {REMEDY}. Between linked sites, \
+             this promotion counts as a test: if the other site is lost afterwards, repeat `promote-cluster` to replace it"
         ))
     } else if missing > 0 {
         Some(format!(

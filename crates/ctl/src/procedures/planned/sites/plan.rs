@@ -286,8 +286,9 @@ pub(super) fn require_all_wal(source: &Snapshot, target: &Snapshot) -> Result<Ls
     for (site, name) in holders {
         let status = site.status(&name)?;
         require!(!status.is_primary, "{name} still accepts writes");
-        // A member that cannot lead has only WAL of others, and may delay its replay.
+        // A member that cannot lead has only WAL of others, and may delay its replay. Others withdraw only until their WAL has matched.
         let may_have_led = possible_leaders(site).any(|it| it.name == name)
+            || (site.cluster.member(&name)).is_some_and(|it| it.data.withdrawn.is_some())
             || former_primary(site).as_ref() == Some(&name);
         require!(
             !may_have_led || !status.is_replaying_local_wal && status.timeline.is_some(),
@@ -534,6 +535,8 @@ pub(super) fn demoted(
         section["primary_slot_name"] = slot.into();
     }
     config.insert(SECTION.into(), section);
+    let record = changes::standby_record(&config);
+    patch(&mut config, &record);
     Ok((config, version))
 }
 
