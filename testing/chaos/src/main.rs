@@ -12,6 +12,7 @@ mod new_timeline;
 mod own_commits;
 mod readers;
 mod schedule;
+mod sites;
 mod tampering;
 mod twins;
 mod verdicts;
@@ -108,6 +109,7 @@ struct Options {
 #[derive(Debug, Subcommand)]
 enum Schedule {
     Life(life::Options),
+    Sites(sites::Options),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
@@ -121,8 +123,10 @@ enum Mode {
 async fn main() -> Result<()> {
     let options = Options::parse();
     ensure!(account::is_root(), "network namespaces need root");
-    if let Some(Schedule::Life(options)) = &options.schedule {
-        return life::run(options).await;
+    match &options.schedule {
+        Some(Schedule::Life(options)) => return life::run(options).await,
+        Some(Schedule::Sites(options)) => return sites::run(options).await,
+        None => {}
     }
     let first = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let (start, mut total, mut rounds) = (Instant::now(), Summary::default(), 0);

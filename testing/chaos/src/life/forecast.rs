@@ -82,7 +82,7 @@ impl Calm {
 }
 
 /// Returns the problems and the advice of a report.
-pub(super) fn findings(report: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn findings(report: &Value) -> impl Iterator<Item = &Value> {
     items(&report["problems"]).chain(items(&report["advice"]))
 }
 
@@ -90,6 +90,6 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-pub(super) fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

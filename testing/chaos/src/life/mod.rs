@@ -4,9 +4,9 @@
 //! result with the ledger, and with the [`forecast`] of `check`.
 
 mod discarded;
-mod forecast;
+pub(crate) mod forecast;
 mod interruption;
-mod operator;
+pub(crate) mod operator;
 mod oracle;
 mod power;
 mod renewal;
@@ -31,7 +31,7 @@ use self::snapshot::Snapshot;
 use crate::log;
 
 /// Time between the commits of each client. It leaves the machine free for other clusters.
-const WRITE_INTERVAL: Duration = Duration::from_millis(150);
+pub(crate) const WRITE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Let the hosts of a cluster of `primacy init` join, leave, reboot, stay away, and return
 #[derive(Debug, clap::Args)]

@@ -186,6 +186,6 @@ impl Life {
 }
 
 /// Returns the parts of a message that are in backticks.
-pub(super) fn commands(message: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn commands(message: &str) -> impl Iterator<Item = &str> {
     message.split('`').skip(1).step_by(2)
 }

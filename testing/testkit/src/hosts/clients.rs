@@ -91,8 +91,8 @@ impl Clients {
             .collect()
     }
 
-    /// Returns the commits that were acknowledged before `end`, and that the server on `host` lacks.
-    pub async fn missing(&self, host: Host, end: Instant) -> Result<Vec<Acknowledged>> {
+    /// Returns the rows of the ledger's table on the server of `host`.
+    pub async fn rows(&self, host: Host) -> Result<BTreeSet<Entry>> {
         let mut psql = self.shared.psql(host)?;
         psql.args(["-c", "select writer, seq from ledger"]);
         let output = client::output(psql, COMMAND_TIMEOUT).await?;
@@ -109,6 +109,12 @@ impl Clients {
                 seq: seq.parse()?,
             });
         }
+        Ok(present)
+    }
+
+    /// Returns the commits that were acknowledged before `end`, and that the server on `host` lacks.
+    pub async fn missing(&self, host: Host, end: Instant) -> Result<Vec<Acknowledged>> {
+        let present = self.rows(host).await?;
         let is_missing = |it: &Acknowledged| it.at < end && !present.contains(&it.entry);
         Ok(self
             .ledger()
