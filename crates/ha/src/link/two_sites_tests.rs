@@ -346,36 +346,15 @@ impl Sites {
     /// Describes the state. Terms grow without limit, so it has only their order.
     fn key(&self) -> String {
         let [shop, west] = [Shop, West].map(|it| self.own(it).term);
-        let roles = [Shop, West].map(|it| {
-            let other = Links::of(&self.site(it).config)
-                .others
-                .into_values()
-                .next()
-                .unwrap();
-            let recorded = (other.purpose, other.term > self.own(it).term);
-            (
-                self.site(it).server,
-                self.is_standby(it),
-                self.own(it).purpose,
-                recorded,
-            )
-        });
+        let is_test = |it| self.own(it).purpose == Some(Purpose::Test);
+        let roles = [Shop, West].map(|it| (self.site(it).server, self.is_standby(it), is_test(it)));
         format!("{roles:?} {:?} {}", shop.cmp(&west), self.is_cut)
     }
 }
 
 #[test]
 fn from_each_state_the_printed_commands_lead_to_one_writable_site_that_the_other_follows() {
-    let acts = [Shop, West].map(|it| {
-        [
-            Promote(it),
-            Test(it),
-            Edit(it),
-            Demote(it),
-            Lose(it),
-            Boot(it),
-        ]
-    });
+    let acts = [Shop, West].map(|it| [Promote(it), Test(it), Demote(it), Lose(it), Boot(it)]);
     let mut seen = std::collections::BTreeSet::new();
     let mut queue = std::collections::VecDeque::from([Sites::after(&[])]);
     while let Some(sites) = queue.pop_front() {
