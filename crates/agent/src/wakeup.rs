@@ -26,7 +26,7 @@ impl Wakeups {
     /// Sends each request once, in the background.
     pub(crate) fn send(&self) {
         let deadline = Instant::now() + WAKEUP_TIMEOUT;
-        for (client, url) in self.0.iter().cloned() {
+        for (client, url) in self.0.clone() {
             tokio::spawn(async move {
                 match client.post(&url, Bytes::new(), deadline).await {
                     Ok(answer) => tracing::debug!("POST {url}: {}", answer.status),
