@@ -410,7 +410,13 @@ impl Shell {
                     warn_of_lost_standby(&self.outputs.published.borrow());
                     self.outputs.supervisor.stopping();
                 }
+                let has_server_changed = matches!(event, Event::PostmasterChanged);
                 self.step(event);
+                // The next pass may wait for the retry of a failed step, and health checks must not pass until then.
+                if has_server_changed {
+                    let (reply, _) = oneshot::channel();
+                    self.take_request(Request::Observe { reply });
+                }
             }
             if let Some(exit) = self.exit.take() {
                 // Without the loop, requests would wait for their timeout. Candidates for the lock ask for the status just now.
