@@ -93,7 +93,7 @@ pub(crate) fn of_member(section: &str, map: &Map, warnings: &mut Vec<Warning>) {
             && !value.is_null()
             && !key.starts_with(OWN_PREFIX)
             && !LEGACY_KEYS.contains(&name.as_str())
-            // It can select the cluster's keys, so nobody must be told to delete it.
+            // Patroni uses this key as the prefix in the DCS. A warning would invite the operator to delete it.
             && !(key == "namespace" && STORES.contains(&section))
         {
             warnings.push(no_such_setting(&name, ""));

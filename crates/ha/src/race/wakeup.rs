@@ -1,4 +1,4 @@
-//! The members that a new leader tells about its promotion.
+//! Chooses the members to which a new leader sends `POST /wakeup`.
 
 use primacy_model::{Cluster, Member, MemberName};
 
