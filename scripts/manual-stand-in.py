@@ -81,6 +81,8 @@ def start(unit):
     nice = unit_settings.get("LimitNICE")
     if nice:
         command = ["nice", "-n", str(int(nice[0]) - os.nice(0)), *command]
+        # Without the limit, the agent cannot raise its session. A kernel that shares the processor among sessions would ignore its value.
+        command = ["sh", "-c", f'echo {nice[0]} 2> /dev/null > /proc/self/autogroup; exec "$@"', "sh", *command]
     if SUPERVISES:
         # `ssh` keeps the workstation's uptime.
         command = ["nsenter", "--target", "1", "--time", *command]
