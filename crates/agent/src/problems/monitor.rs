@@ -187,7 +187,8 @@ impl Monitor {
         effective: &Arc<Effective>,
         is_check: bool,
     ) -> Facts {
-        let is_thorough = std::mem::take(&mut memory.has_new_configuration) || is_check;
+        let has_new_configuration = std::mem::take(&mut memory.has_new_configuration);
+        let is_thorough = has_new_configuration || is_check;
         // The expiry of a certificate changes no file.
         if is_thorough || memory.list.found_at(ProblemKind::Expired).is_some() {
             self.server.forget_logins();
@@ -213,7 +214,7 @@ impl Monitor {
                 self.server.try_writes(Instant::now() + TRIAL_TIMEOUT).await;
             }
         };
-        let ((of_store, majority), disk, _, _) = tokio::join!(
+        let ((of_store, majority), disk, examined, _) = tokio::join!(
             store::problems(
                 status,
                 &effective.local.dcs,
@@ -226,6 +227,10 @@ impl Monitor {
             )),
             unless_overloaded(trials),
         );
+        // The old facts would report problems that the new settings have ended.
+        if has_new_configuration && examined.is_none() {
+            memory.survey = None;
+        }
         memory
             .backups
             .update(status, &effective.local, &self.server, is_thorough)
