@@ -82,6 +82,14 @@ impl Facts<'_> {
 
     /// Returns why these facts cannot support the promise that a change of leader would work.
     fn missing_evidence(&self, forecast: &Forecast) -> Option<String> {
+        // Nobody can ask such a leader, and it may be waiting or starting instead of serving.
+        if let Some(name) = self.cluster.leader_name()
+            && self.cluster.leader_member().is_none()
+        {
+            return Some(format!(
+                "{name} holds the leader lock, but has not published its member key"
+            ));
+        }
         let mut needed = forecast.winners.iter().chain(self.cluster.leader_name());
         needed.find_map(|name| {
             let error = self.of(name)?.trial_error.as_ref()?;

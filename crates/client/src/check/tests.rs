@@ -436,6 +436,20 @@ fn a_leader_that_only_the_command_cannot_reach_allows_no_promise() {
 }
 
 #[test]
+fn a_leader_without_a_member_key_allows_no_promise() {
+    let mut cluster = synchronous();
+    cluster.members.remove(0);
+    let report = judge(&facts(&cluster, [9, 9, 9]), None).settled();
+    assert_eq!(
+        (report.status(), report.sentence().as_str()),
+        (
+            3,
+            "A failover could not be tested: pg1 holds the leader lock, but has not published its member key."
+        )
+    );
+}
+
+#[test]
 fn a_promise_needs_the_trials_of_the_leader_and_the_candidate() {
     let cluster = synchronous();
     for (name, status) in [("pg1", 3), ("pg2", 3), ("pg3", 0)] {
