@@ -31,6 +31,8 @@ pub(crate) struct Injected {
     /// The port of the member's PostgreSQL.
     pub(crate) port: u16,
     pub(crate) at: Instant,
+    /// The end of the injection. Changing the rules of the network can take a second on a busy machine.
+    pub(crate) in_effect_at: Instant,
     pub(crate) until: Instant,
 }
 
@@ -123,16 +125,18 @@ pub(crate) async fn run(
                 kind: fault.kind,
                 port: cluster.agents[member].postgres_port,
                 at,
+                in_effect_at: at,
                 until: at + fault.lasts,
             });
             injector
                 .begin(cluster, &fault, member, leader, address)
                 .await?;
-            if let (Kind::Twin(_) | Kind::FillWal, Some(injected)) =
-                (fault.kind, record.faults.last_mut())
-            {
-                start = Instant::now();
-                injected.until = start;
+            if let Some(injected) = record.faults.last_mut() {
+                injected.in_effect_at = Instant::now();
+                if matches!(fault.kind, Kind::Twin(_) | Kind::FillWal) {
+                    start = injected.in_effect_at;
+                    injected.until = start;
+                }
             }
             last_fault = last_fault.max(start).max(at + fault.lasts);
         }

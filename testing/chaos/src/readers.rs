@@ -21,7 +21,7 @@ const READERS: usize = 6;
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time for a judged query. The router promises about a second, and the rest allows for a busy machine.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time in which a fault takes effect and the router notices it. A query that is sent earlier may be open on the lost replica.
+/// Time in which the router notices a fault. A query that is sent earlier may be open on the lost replica.
 const NOTICE_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +145,9 @@ impl Read {
         match faults {
             _ if !self.before.is_replica => None,
             [only]
-                if hits(only) && loses_server(only.kind) && only.at + NOTICE_DELAY <= self.sent =>
+                if hits(only)
+                    && loses_server(only.kind)
+                    && only.in_effect_at + NOTICE_DELAY <= self.sent =>
             {
                 Some(Promise::Leaves)
             }
@@ -220,6 +222,7 @@ mod tests {
             kind,
             port,
             at: at(seconds),
+            in_effect_at: at(seconds),
             until: at(60),
         };
         let before = Backend {
