@@ -37,15 +37,16 @@ pub(crate) fn awaits_leader(s: &Situation<'_>, cluster: &Cluster) -> bool {
         && other_leader(cluster, s.me()).is_some_and(may_differ)
 }
 
-/// Returns the standby leader, if it can confirm the local WAL in place of the remote primary. That primary may be lost, or may have
-/// removed the WAL of a member that was down.
+/// Returns the standby leader, if it can confirm the local WAL in place of the remote primary. That primary may be lost, may admit
+/// only the standby leader, or may have removed the WAL of a member that was down.
 pub(super) fn witness(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
     let leader = other_leader(cluster, s.me()).filter(|it| {
         it.data.role == Some(Role::StandbyLeader)
             && it.data.state == Some(State::Running)
             && is_verified(it)
     })?;
-    (s.global.standby_cluster.is_some() && s.memory.divergence.has_own_history())
+    let needs_match = s.memory.divergence.has_own_history() || super::receives(s);
+    (s.global.standby_cluster.is_some() && needs_match)
         .then(|| bootstrap::member_source(leader, true))?
 }
 
@@ -200,6 +201,19 @@ mod tests {
             !is_apart(&driver) && follows(&driver),
             "it has only followed"
         );
+    }
+
+    #[test]
+    fn divergence_compare_is_not_spared_by_a_stream_from_the_standby_leader() {
+        let mut driver = member(false, false);
+        driver.server.wal = World::of("pg2").server.wal;
+        driver.pass_time(MINUTE, |_| false);
+        assert!(compared_with(&driver, "remote") && compared_with(&driver, "pg1"));
+        assert!(!is_apart(&driver));
+        driver.comparison = Comparison::Same;
+        driver.pass_time(MINUTE, |_| false);
+        let known = &driver.machine.memory.divergence;
+        assert!(known.has_matched_remote && known.state == RewindState::NotNeeded);
     }
 
     #[test]

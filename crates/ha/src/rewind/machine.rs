@@ -134,7 +134,7 @@ impl Machine {
         }
     }
 
-    /// Schedules a comparison if a member of a standby cluster does not stream, or has never matched its linked site. The remote
+    /// Schedules a comparison if a member of a standby cluster does not stream, or has never matched the remote cluster. That
     /// cluster may have switched to a timeline that excludes the local WAL, and nothing in this cluster's store would show it.
     pub(crate) fn compare_with_remote(&mut self, now: Moment) {
         let known = &mut self.memory.divergence;
@@ -152,6 +152,7 @@ impl Machine {
             known.remote_compared_at = None;
             return;
         }
+        let reachable = section.host.is_some() || section.port.is_some();
         if receiver.is_some_and(|receiver| receiver.status == "streaming") && !needs_proof {
             let sender = receiver.and_then(|receiver| receiver.sender_host.as_deref());
             known.has_matched_remote |= self
@@ -159,16 +160,12 @@ impl Machine {
                 .upstream_hosts()
                 .any(|host| Some(host) == sender);
             // A replica whose agent has missed a whole test can stream the other site's WAL from its leader onto different data.
-            if known.has_matched_remote || self.global.upstream_site().is_none() {
+            if known.has_matched_remote || !reachable {
                 known.remote_compared_at = None;
                 known.streamed();
                 return;
             }
-            if known.state != (RewindState::Check { undecided: None }) {
-                known.streamed();
-            }
         }
-        let reachable = section.host.is_some() || section.port.is_some();
         let settled = matches!(known.state, RewindState::Initial | RewindState::NotNeeded);
         if is_due(known.remote_compared_at, now) && reachable && settled && !self.global.pause {
             known.remote_compared_at = Some(now);
