@@ -204,6 +204,11 @@ async fn archive_of_a_demoted_site_with_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn archive_of_a_crashed_site_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/crashed-archive.md"], false).await
+}
+
+#[tokio::test]
 async fn leader_of_a_demoted_site_as_root() -> Result<()> {
     follow(&["tests/manual/demoted-leader.md"], false).await
 }

@@ -1,4 +1,5 @@
-//! Stops a demoted cluster from using an archive that has a timeline which the cluster gives up.
+//! Stops a demoted cluster from using an archive that has a timeline which the cluster gives up. If it gives up only the end of a
+//! timeline, the archive gets the history file that says so.
 //!
 //! This is a part of the comparison with the remote primary, so `/config` changes before the member is rewound or cloned. Until then, the
 //! member runs without `restore_command`.
@@ -9,13 +10,13 @@ use primacy_config::Map;
 use primacy_dcs::{ClusterStore, Expected, Outcome};
 use primacy_ha::link::changes::without_archive;
 use primacy_ha::{Comparison, Lease, Machine};
-use primacy_model::Version;
-use primacy_postgres::{Conninfo, Server};
+use primacy_model::{Version, chain};
+use primacy_postgres::{Conninfo, OperationLimit, Server};
 use tokio::time::Instant;
 
 use crate::clock::within;
 
-/// Maximum time for the write. The member repeats the comparison after a failure.
+/// Maximum time for a write to the store or to the archive.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct OwnArchive {
@@ -54,6 +55,17 @@ impl OwnArchive {
         }
         // Another member may only have been down for so long that its WAL is gone.
         let is_shared = server.shares_timeline(remote, deadline).await;
+        if is_shared == Some(true) && found == Comparison::Diverged {
+            let until = OperationLimit::deadline(within(WRITE_TIMEOUT));
+            // The repair does not wait for the repository, which may have been lost in the disaster.
+            if let Err(error) = server.archive_remote_history(remote, &until).await {
+                tracing::warn!(
+                    "a restore from this cluster's repository may return the commits that it gives up, so use the repository of the \
+                     primary cluster. The history of that cluster could not be archived: {}",
+                    chain(&error)
+                );
+            }
+        }
         if is_shared.unwrap_or(!self.leads) {
             return found;
         }

@@ -26,7 +26,8 @@ use tokio::time::Instant;
 
 use crate::backup::Repository;
 use crate::process::command::{Output, Run};
-use crate::{CommandError, Error, OperationLimit, Server};
+use crate::wal::foreign_timeline::history_file;
+use crate::{CommandError, Conninfo, Error, OperationLimit, Server};
 
 /// Maximum time to read files and settings.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,6 +62,38 @@ impl Server {
         let data_dir = &self.settings().data_dir;
         let command = for_one_file(&command);
         run_command(&command, segment, data_dir, Path::new("pg_wal"), until).await?;
+        Ok(())
+    }
+
+    /// Adds the history file of a standby cluster's upstream to the repository of pgBackRest, if there is one. A restore then knows where
+    /// the cluster has left the archived timeline.
+    pub async fn archive_remote_history(
+        &self,
+        remote: &Conninfo,
+        until: &OperationLimit,
+    ) -> Result<(), Error> {
+        let command = self.archive_command(until.deadline).await;
+        let Some(command) = command.filter(|it| Repository::new("", it).is_archive) else {
+            return Ok(());
+        };
+        let (timeline, text) = self.remote_history(remote, until.deadline).await?;
+        let file = history_file(timeline);
+        let name = file.clone();
+        let written = self.disk("copying a history file", until.deadline, move || {
+            let place = tempfile::tempdir().map_err(Error::file("write", std::env::temp_dir()))?;
+            let path = place.path().join(name);
+            std::fs::write(&path, text).map_err(Error::file("write", &path))?;
+            Ok(place)
+        });
+        let (place, data_dir) = (written.await?, &self.settings().data_dir);
+        run_command(
+            &for_one_file(&command),
+            &file,
+            data_dir,
+            place.path(),
+            until,
+        )
+        .await?;
         Ok(())
     }
 

@@ -193,6 +193,19 @@ impl Server {
         Some(found.await.ok()??.0 == local.timeline)
     }
 
+    /// Returns the timeline of a standby cluster's upstream, and the text of its history file. The first timeline has none.
+    pub(crate) async fn remote_history(
+        &self,
+        remote: &Conninfo,
+        deadline: Instant,
+    ) -> Result<(Timeline, String), Error> {
+        let upstream = self.find_upstream(remote, true, deadline).await?.conninfo;
+        let replication = &self.settings().replication;
+        let mut client = WalsenderClient::connect(&upstream, replication, deadline).await?;
+        let timeline = client.identify_system(deadline).await?.timeline;
+        Ok((timeline, client.timeline_history(timeline, deadline).await?))
+    }
+
     async fn check_against(
         &self,
         hosts: &Conninfo,
