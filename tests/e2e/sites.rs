@@ -176,7 +176,7 @@ mod long {
             sites.wait_progress(&writers).await?;
             let command = sites.switch_from(0).args(["--timeout", "12"]).spawn()?;
             wait_until("the demotion", sites.0[0].timing.recovery(), async || {
-                ensure!(sites.0[0].agents[0].check("/standby-leader").await? == 200);
+                ensure!(sites.0[0].agents[0].get("/patroni").await?["role"] == "standby_leader");
                 Ok(())
             })
             .await?;
@@ -216,7 +216,7 @@ mod long {
                 "a standby leader",
                 sites.0[0].timing.recovery(),
                 async || {
-                    ensure!(agent.check("/standby-leader").await? == 200);
+                    ensure!(agent.get("/patroni").await?["role"] == "standby_leader");
                     Ok(())
                 },
             )

@@ -72,13 +72,15 @@ impl Base {
         let published = status.published;
         let replica = replica_passes(query, status);
         let role = status.role;
+        // A standby leader may have the rows of a test, and routers and load balancers would send clients to it.
+        let is_verified = !published.may_have_diverged;
         // A paused primary accepts writes without a lease, also while a new agent has not yet taken over the lease of its key.
         let is_unopposed = published.view(status.now).is_none_or(|view| {
             view.is_led_by(&published.name) && !published.holds_lock(status.now)
         });
         if is_unopposed && published.global.pause {
             let primary = role == Role::Primary;
-            let standby = role == Role::StandbyLeader;
+            let standby = role == Role::StandbyLeader && is_verified;
             return Base {
                 leader: primary || standby,
                 primary: primary && status.accepts_writes,
@@ -94,9 +96,9 @@ impl Base {
             published.global.standby_cluster.is_some(),
         ) {
             (true, true) => {
-                let standby = matches!(role, Role::Replica | Role::StandbyLeader);
+                let standby = matches!(role, Role::Replica | Role::StandbyLeader) && is_verified;
                 Base {
-                    leader: true,
+                    leader: is_verified,
                     primary: false,
                     standby,
                     replica: false,

@@ -306,7 +306,10 @@ fn a_diverged_replica_serves_no_reads() {
     let standby_leader = diverged
         .with(|p| p.lease_until = Some(Instant::now() + Duration::from_secs(30)))
         .with_global(|global| global.standby_cluster = Some(StandbyCluster::default()));
-    assert_eq!(codes(&standby_leader, &["/leader", "/read-only"]), "1.");
+    let paths = ["/leader", "/standby-leader", "/read-only"];
+    assert_eq!(codes(&standby_leader, &paths), "...");
+    let verified = standby_leader.with(|p| p.may_have_diverged = false);
+    assert_eq!(codes(&verified, &paths), "111");
 }
 
 #[test]
