@@ -71,13 +71,19 @@ impl World {
                 move |world| {
                     if world.servers[node].answers() {
                         world.end_standby_connection(node, &standby.connection);
-                        world.step(task, Event::StandbyDisconnected);
+                        let held_up_commits = standby.connection.holds_up_commits;
+                        world.step(task, Event::StandbyDisconnected { held_up_commits });
                     }
                 },
             );
         }
         if has_ended {
-            self.step(task, Event::StandbyDisconnected);
+            self.step(
+                task,
+                Event::StandbyDisconnected {
+                    held_up_commits: false,
+                },
+            );
         }
         Some(())
     }

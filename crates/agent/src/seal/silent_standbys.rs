@@ -87,8 +87,15 @@ pub(crate) async fn watch(
         let ends = silent
             .iter()
             .map(|it| end_unless_reachable(&server, &peers, it));
-        has_ended |= join_all(ends).await.contains(&true);
-        if has_ended && events.send(Event::StandbyDisconnected).is_err() {
+        let ended = join_all(ends).await;
+        has_ended |= ended.contains(&true);
+        let held_up_commits = (silent.iter().zip(ended))
+            .any(|(it, is_ended)| is_ended && it.connection.holds_up_commits);
+        if has_ended
+            && events
+                .send(Event::StandbyDisconnected { held_up_commits })
+                .is_err()
+        {
             return;
         }
     }

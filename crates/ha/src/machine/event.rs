@@ -93,8 +93,10 @@ pub enum Event {
     JobDone(JobReport),
     /// The postmaster died, was started externally, stopped responding, or responds again.
     PostmasterChanged,
-    /// The connection to a synchronous standby was ended, because nothing happened on it.
-    StandbyDisconnected,
+    /// The connection to a standby has ended. `held_up_commits`: the agent has ended it, because commits waited for it in vain.
+    StandbyDisconnected {
+        held_up_commits: bool,
+    },
     /// This leader may have been deposed ([`crate::Doubt`]), or that doubt has ended.
     Doubted(bool),
     /// The state of the fence has changed.

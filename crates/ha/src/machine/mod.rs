@@ -371,7 +371,11 @@ impl Machine {
                     actions.push(Action::KillNow);
                 }
             }
-            Event::PostmasterChanged | Event::StandbyDisconnected => {
+            Event::PostmasterChanged => self.passes.rerun_requested = true,
+            Event::StandbyDisconnected { held_up_commits } => {
+                if held_up_commits {
+                    self.log.recorded.commits_waited_at = Some(now);
+                }
                 self.passes.rerun_requested = true
             }
             Event::Doubted(is_doubted) => self.note_doubt(is_doubted, now, wall, actions),

@@ -117,6 +117,9 @@ pub(crate) struct LastRecorded {
     pub(super) store_read: Moment,
     /// `None` unless the server is a primary.
     pub(super) commits_wait: Option<bool>,
+    /// When the agent last ended a connection for which commits waited. The next observation may come seconds later, if the same fault
+    /// delays the store.
+    pub(super) commits_waited_at: Option<Moment>,
     pub(super) server: Option<(Role, State, Option<Timeline>)>,
     pub(super) process: Option<i32>,
 

@@ -187,7 +187,9 @@ impl Machine {
                 .wal
                 .as_ref()
                 .filter(|it| it.is_primary())
-                .map(commits_wait);
+                .map(|it| {
+                    commits_wait(it) || self.log.recorded.commits_waited_at > Some(self.observed_at)
+                });
             if waits != std::mem::replace(&mut self.log.recorded.commits_wait, waits) {
                 changes.extend(waits.map(|waits| match waits {
                     true => (

@@ -238,3 +238,21 @@ fn sentences_that_alerts_are_matched_on_are_logged_at_their_level() {
         }
     }
 }
+
+#[test]
+fn journal_shows_waiting_commits_before_the_next_observation() {
+    let mut driver = Driver::leading();
+    driver.now = driver.now + Duration::from_millis(1);
+    let shows = |actions: &[Action], text: &str| {
+        (actions.iter()).any(|it| matches!(it, Action::Journal(entry) if entry.outcome == text))
+    };
+    let actions = driver.step(Event::StandbyDisconnected {
+        held_up_commits: true,
+    });
+    assert!(shows(&actions, "commits wait for a synchronous standby"));
+    assert!(!shows(&actions, "PostgreSQL accepts writes"));
+    driver.seen.clear();
+    driver.finish(actions);
+    driver.pass_time(Duration::from_secs(30), |_| false);
+    assert!(shows(&driver.seen, "PostgreSQL accepts writes"));
+}
