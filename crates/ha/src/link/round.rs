@@ -187,7 +187,8 @@ impl Round<'_> {
         let written = match [first_bytes, second_bytes].map(|it| it.map(readable_size)) {
             [Some(a), Some(b)] => {
                 format!(
-                    " Since they diverged, {first} has written {a} of WAL, and {second} {b}; an idle site writes WAL too."
+                    " Since they diverged, {first} has written {a} of WAL, and {second} {b}. That includes the unused rest of each \
+                     switched WAL file, so it does not show which site has more commits."
                 )
             }
             _ => String::new(),

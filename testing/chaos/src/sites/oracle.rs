@@ -63,7 +63,9 @@ impl Sites {
         for node in site.nodes() {
             let address = node.host.address();
             let scheme = if self.is_linked { "https" } else { "http" };
-            let script = format!("curl -fsko /dev/null -m 5 {scheme}://{address}:8008/read-only");
+            let script = ["read-only", "leader"]
+                .map(|path| format!("curl -fsko /dev/null -m 5 {scheme}://{address}:8008/{path}"))
+                .join(" || ");
             let serves = async || anyhow::Ok(self.hosts.run(node.host, &script).await?.succeeded);
             if !serves().await? {
                 continue;

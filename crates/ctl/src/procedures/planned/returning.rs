@@ -9,7 +9,7 @@ use primacy_client::{Remote, Target};
 use primacy_config::Map;
 use primacy_ha::link::changes::{self, Demotion};
 use primacy_model::api::StatusDocument;
-use primacy_model::link::{SiteReport, SiteRole};
+use primacy_model::link::{Links, Purpose, Site, SiteReport, SiteRole};
 use primacy_model::{Cluster, Member, ProblemKind, ReplicationState, Role, State, readable_size};
 use tokio::time::Instant;
 
@@ -82,7 +82,16 @@ pub(crate) fn notes(scope: &str, config: &Map, demotion: &Demotion) -> Vec<Strin
     )];
     if let Some(size) = upstream.diverged_bytes.map(readable_size) {
         notes.push(format!(
-            "{scope} has written {size} of WAL that {name} lacks."
+            "{scope} has written {size} of WAL that {name} lacks, including the unused rest of each switched WAL file."
+        ));
+    }
+    let links = Links::of(config);
+    let is_tested = |site: &Site| site.purpose == Some(Purpose::Test);
+    if (links.others.values()).any(|it| it.name == *name && is_tested(it)) && !is_tested(&links.own)
+    {
+        notes.push(format!(
+            "WARNING: {name} was promoted for a test, so {scope} gives up all its commits since that test began. To end the test \
+             instead, run `primacy demote-cluster {name}` in {name}."
         ));
     }
     if upstream.role == SiteRole::Unknown {
@@ -154,9 +163,13 @@ pub(crate) async fn wait(
             .flat_map(|it| &it.data.problems)
             .map(|it| format!("{it}\n"))
             .join("");
+        let is_cut_off = (cluster.problems().iter()).any(|it| it.is(ProblemKind::SiteDisconnected));
+        let remedy = match is_cut_off {
+            true => format!("When {site} responds again, run `primacy check {scope}`"),
+            false => format!("{site} may have removed the WAL that they need. {offer}"),
+        };
         Ok(Following::Stalled(format!(
-            "{scope} is configured as a standby cluster, but {obstacle}. The agents keep trying.\n{problems}{site} may have removed the WAL \
-             that they need. {offer}"
+            "{scope} is configured as a standby cluster, but {obstacle}. The agents keep trying.\n{problems}{remedy}"
         )))
     });
     match ended.await? {

@@ -131,7 +131,7 @@ impl Wanted {
                 })?;
                 if !rivals.is_empty() {
                     return Err(Error::NotPossible(format!(
-                        "the archive has several histories, as after a test copy or a stray promotion. Add the option for that of production:\n    {}",
+                        "the archive has several histories, as after a test copy, a stray promotion, or a split brain. Add the option for that of production:\n    {}",
                         rivals.iter().join("\n    ")
                     )));
                 }
