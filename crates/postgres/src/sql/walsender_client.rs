@@ -181,7 +181,8 @@ impl WalsenderClient {
 
     /// SHOW: the value of a setting.
     pub(crate) async fn show(&mut self, name: &str, deadline: Instant) -> Result<String, Error> {
-        let rows = self.query(&format!("SHOW {name}"), deadline).await?;
+        // Early minor releases of PostgreSQL 12 to 14 accept a name with a dot only in quotes.
+        let rows = self.query(&format!("SHOW \"{name}\""), deadline).await?;
         let value = rows.into_iter().flatten().next().flatten();
         value.ok_or_else(|| self.unexpected("it sent no setting"))
     }
