@@ -182,6 +182,7 @@ async fn perform(job: &Job, context: &JobContext) -> Result<JobReport, postgres:
                 Divergence::SameToEnd => return Ok(JobReport::SameToEnd),
                 Divergence::OtherSystem(system) => return Ok(JobReport::OtherSystem(system)),
                 Divergence::Unverifiable => Comparison::Unverifiable,
+                Divergence::Contradicted => Comparison::Contradicted,
                 Divergence::Undecided => Comparison::Undecided,
             };
             let deadline = within(COMPARISON_TIMEOUT);

@@ -263,6 +263,8 @@ pub enum Comparison {
     Same,
     /// The timelines fit, but no record could be compared, because this member or the leader and its archive lack the WAL.
     Unverifiable,
+    /// The source is a standby whose WAL contradicts the local one. It may only lag behind a change of timeline.
+    Contradicted,
     /// The comparison was not possible.
     Undecided,
 }

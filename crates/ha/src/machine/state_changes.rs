@@ -278,6 +278,9 @@ impl Machine {
             JobReport::Compared(Comparison::Unverifiable) => {
                 "the timelines fit, but the two servers have no WAL in common to compare".into()
             }
+            JobReport::Compared(Comparison::Contradicted) => {
+                "the local WAL is not part of that standby's".into()
+            }
             JobReport::Compared(Comparison::Undecided) => "the comparison could not be made".into(),
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),
             JobReport::RewindLater(reason) => format!("not now: {reason}"),

@@ -4,7 +4,7 @@
 //! treated like a former primary until its WAL has matched that of the remote primary, or of a standby leader that has passed this test.
 //! A member that has not passed it publishes `may_have_diverged`, and no other member follows it.
 
-use primacy_model::{Cluster, DataDirectory, Member, MemberName, Role, State};
+use primacy_model::{Cluster, DataDirectory, Member, MemberName, ReplicationState, Role, State};
 
 use super::state::{Demotion, RewindState};
 use crate::bootstrap;
@@ -45,7 +45,10 @@ pub(super) fn witness(s: &Situation<'_>, cluster: &Cluster) -> Option<Source> {
             && it.data.state == Some(State::Running)
             && is_verified(it)
     })?;
-    let needs_match = s.memory.divergence.has_own_history() || super::receives(s);
+    let known = &s.memory.divergence;
+    // A leader that does not stream may have missed the same test as this member.
+    let streams = leader.data.replication_state == Some(ReplicationState::Streaming);
+    let needs_match = known.has_own_history() || streams && !known.has_matched_remote;
     (s.global.standby_cluster.is_some() && needs_match)
         .then(|| bootstrap::member_source(leader, true))?
 }
@@ -204,16 +207,23 @@ mod tests {
     }
 
     #[test]
-    fn divergence_compare_is_not_spared_by_a_stream_from_the_standby_leader() {
-        let mut driver = member(false, false);
-        driver.server.wal = World::of("pg2").server.wal;
-        driver.pass_time(MINUTE, |_| false);
-        assert!(compared_with(&driver, "remote") && compared_with(&driver, "pg1"));
-        assert!(!is_apart(&driver));
-        driver.comparison = Comparison::Same;
-        driver.pass_time(MINUTE, |_| false);
-        let known = &driver.machine.memory.divergence;
-        assert!(known.has_matched_remote && known.state == RewindState::NotNeeded);
+    fn divergence_compare_finds_a_replica_whose_agent_has_missed_a_test() {
+        for streams in [true, false] {
+            let mut driver = member(false, false);
+            driver.cluster.members[0].data.replication_state = Some(ReplicationState::Streaming);
+            if streams {
+                driver.server.wal = World::of("pg2").server.wal;
+            }
+            driver.pass_time(MINUTE, |_| false);
+            assert!(compared_with(&driver, "remote") && compared_with(&driver, "pg1"));
+            assert!(!is_apart(&driver), "neither server may respond");
+            driver.comparison = Comparison::Contradicted;
+            driver.pass_time(MINUTE, |_| false);
+            assert!(is_apart(&driver) && !follows(&driver));
+            driver.comparison = Comparison::Same;
+            driver.pass_time(MINUTE, |_| false);
+            assert!(!is_apart(&driver) && follows(&driver));
+        }
     }
 
     #[test]

@@ -186,8 +186,18 @@ impl Machine {
     /// Records the result of a comparison.
     pub(crate) fn compared(&mut self, report: JobReport, now: Moment) {
         let is_at_rest = self.is_standby_at_rest();
+        let is_led = (self.view.as_ref().and_then(Cluster::leader_name))
+            .is_some_and(|it| *it != self.local.name);
         let known = &mut self.memory.divergence;
         known.is_rewind_postponed = false;
+        // The agent may have been down for a whole test, in which its server followed a primary of this cluster.
+        if matches!(report, JobReport::Compared(Comparison::Contradicted))
+            && is_led
+            && !known.has_matched_remote
+            && matches!(known.demotion, Demotion::NotSeen | Demotion::Settled)
+        {
+            known.demotion = Demotion::Unverified;
+        }
         let needs_proof = known.needs_proof();
         match &report {
             JobReport::OtherSystem(system) => known.other_system = Some(system.clone()),

@@ -135,7 +135,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         {
             check(s, &primary, why)
         }
-        RewindState::Check { undecided: None } => check(s, &primary, why),
+        RewindState::Check { undecided: None } => check_in_turn(s, cluster, primary, 0, why),
         RewindState::Check {
             undecided: Some((_, tries)),
         } if stopped
@@ -149,11 +149,7 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
         }
         RewindState::Check {
             undecided: Some((at, tries)),
-        } if s.now >= at + retry => {
-            // Only the remote primary can show a divergence, so the two sources alternate.
-            let witness = witness(s, cluster).filter(|_| tries % 2 == 1);
-            check(s, &witness.map_or(primary, Primary::Remote), why)
-        }
+        } if s.now >= at + retry => check_in_turn(s, cluster, primary, tries, why),
         RewindState::Check {
             undecided: Some((at, _)),
         } if stopped => {
@@ -196,6 +192,20 @@ fn cannot_repair(s: &Situation<'_>) -> &'static str {
         "the local WAL has diverged, and neither use_pg_rewind nor remove_data_directory_on_diverged_timelines is on; run \
          `reinit` for this member"
     }
+}
+
+/// Compares with the primary and with a [`witness`] in turn, because only the primary can show a divergence. A member that has probably
+/// only followed asks the witness first, so that it needs no connection to the other cluster.
+fn check_in_turn(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    primary: Primary<'_>,
+    tries: u32,
+    why: &mut Reasons,
+) -> Option<Step> {
+    let is_its_turn = (tries % 2 == 1) == s.memory.divergence.has_own_history();
+    let witness = witness(s, cluster).filter(|_| is_its_turn);
+    check(s, &witness.map_or(primary, Primary::Remote), why)
 }
 
 /// Compares the local WAL with the primary's. A leader that has not been promoted yet cannot be compared with.

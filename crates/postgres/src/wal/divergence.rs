@@ -43,6 +43,8 @@ pub enum Divergence {
     SameToEnd,
     /// The histories fit, but no record could be compared, because this server or the primary and its archive lack the WAL.
     Unverifiable,
+    /// The other server is a standby whose WAL contradicts the local one. It may only lag behind a change of timeline.
+    Contradicted,
     /// The primary has this system identifier, which is not the local one.
     OtherSystem(SystemIdentifier),
     /// Unknown at present; retry later.
@@ -384,7 +386,7 @@ impl Server {
         );
         let diverged = match upstream.is_primary {
             true => Divergence::Diverged,
-            false => Divergence::Undecided,
+            false => Divergence::Contradicted,
         };
         let history = self.ancestors(local.timeline, until.deadline).await?;
         let mine = lineage(&history, local.timeline);

@@ -161,6 +161,7 @@ impl Servers {
                     Divergence::Same | Divergence::SameToEnd => "same",
                     Divergence::Undecided
                     | Divergence::Unverifiable
+                    | Divergence::Contradicted
                     | Divergence::OtherSystem(_) => "undecided",
                 };
                 return Some(text.into());
