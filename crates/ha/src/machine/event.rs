@@ -263,7 +263,8 @@ pub enum Comparison {
     Same,
     /// The timelines fit, but no record could be compared, because this member or the leader and its archive lack the WAL.
     Unverifiable,
-    /// The source is a standby whose WAL contradicts the local one. It may only lag behind a change of timeline.
+    /// The histories differ, but a rewind would be premature. The source is a standby that may only lag behind a change of timeline, or
+    /// this member has not replayed up to the fork yet.
     Contradicted,
     /// The comparison was not possible.
     Undecided,

@@ -279,7 +279,7 @@ impl Machine {
                 "the timelines fit, but the two servers have no WAL in common to compare".into()
             }
             JobReport::Compared(Comparison::Contradicted) => {
-                "the local WAL is not part of that standby's".into()
+                "the timelines differ from the source's".into()
             }
             JobReport::Compared(Comparison::Undecided) => "the comparison could not be made".into(),
             JobReport::OtherSystem(system) => format!("the source belongs to the system {system}"),

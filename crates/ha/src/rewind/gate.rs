@@ -168,7 +168,7 @@ impl Machine {
             let text = format!(
                 "{me} {past}, and does not replicate or serve reads until its WAL has matched the current primary's. If that lasts, \
                  check whether {me} can open a replication connection to that server. The log of its agent states the error. \
-                 If it cannot, run `primacy reinit {scope} {me}`"
+                 If it cannot, or if its replay is delayed, run `primacy reinit {scope} {me}`"
             );
             return Some((ProblemKind::Diverged, text));
         }

@@ -43,7 +43,8 @@ pub enum Divergence {
     SameToEnd,
     /// The histories fit, but no record could be compared, because this server or the primary and its archive lack the WAL.
     Unverifiable,
-    /// The other server is a standby whose WAL contradicts the local one. It may only lag behind a change of timeline.
+    /// The histories differ, but a rewind would be premature. The other server is a standby that may only lag behind a change of timeline,
+    /// or this server has not replayed up to the fork yet.
     Contradicted,
     /// The primary has this system identifier, which is not the local one.
     OtherSystem(SystemIdentifier),
@@ -57,6 +58,8 @@ struct Upstream {
     wal: WalSource,
     /// A standby may lag, so it can confirm the local WAL, but cannot show a divergence.
     is_primary: bool,
+    /// The local server belongs to a standby cluster.
+    is_remote: bool,
 }
 
 /// Returns whether the histories alone show that the local WAL is not part of the other server's.
@@ -402,6 +405,22 @@ impl Server {
         {
             return Ok(diverged);
         }
+        // A delayed replica may have received the timeline of a test, which it would follow later.
+        if upstream.is_remote
+            && let Some(later) = self.later_timelines(local.timeline, "").await.last()
+            && let shared = fork(
+                &lineage(&later.history, later.timeline),
+                &upstream.wal.lineage,
+            )
+            && shared.is_none_or(|it| it.0 != later.timeline)
+        {
+            tracing::warn!(
+                "pg_wal has timeline {}, which {} does not have",
+                later.timeline,
+                upstream.conninfo.address()
+            );
+            return Ok(Divergence::Contradicted);
+        }
         let content = self.compare_content(&mine, local.lsn, &mut upstream.wal, until);
         Ok(match Box::pin(content).await? {
             Content::Same => Divergence::Same,
@@ -449,6 +468,7 @@ impl Server {
             wal: self.identify_source(client, &conninfo, deadline).await?,
             conninfo,
             is_primary,
+            is_remote: allows_standby,
         })
     }
 

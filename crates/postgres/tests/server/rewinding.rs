@@ -370,6 +370,15 @@ server_test!(rewinding, a_comparison_needs_a_record_and_no_sql_login, {
     let by_standby = old.server.check_remote_divergence(&leader, soon()).await;
     assert_eq!(by_standby, Divergence::SameToEnd);
 
+    // A standby has received the timeline of a test, and has not replayed up to its start.
+    let history = twin.data_dir.join("pg_wal/00000002.history");
+    twin.sql("SELECT pg_wal_replay_pause()");
+    std::fs::write(&history, "1\t0/1\tno recovery target specified\n").unwrap();
+    let by_standby = twin.server.check_remote_divergence(&leader, soon()).await;
+    assert_eq!(by_standby, Divergence::Contradicted);
+    std::fs::remove_file(history).unwrap();
+    twin.sql("SELECT pg_wal_replay_resume()");
+
     // Both timelines 2 end with a shutdown checkpoint at the start of the same segment.
     for node in [&new, &twin] {
         node.server.promote(soon()).await.unwrap();
