@@ -4,9 +4,9 @@ use primacy_model::{Cluster, Member, ReplicationState, Role, State};
 
 use super::primary_timeline;
 use crate::decision::Upstream;
-use crate::rewind;
 use crate::situation::Situation;
 use crate::standby_cluster::remote;
+use crate::{RewindState, rewind};
 
 /// Returns the upstream that this member should follow.
 pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
@@ -27,8 +27,13 @@ pub(crate) fn upstream(s: &Situation<'_>, cluster: &Cluster) -> Upstream {
         }
         return upstream;
     }
+    let awaits_leader = rewind::awaits_leader(s, cluster);
+    // A rewound server accepts no connections before it has more WAL of its source.
+    if awaits_leader && s.memory.divergence.state() == RewindState::Succeeded {
+        return remote::upstream(s.global, false);
+    }
     if awaits_remote
-        || rewind::awaits_leader(s, cluster)
+        || awaits_leader
         || s.global.standby_cluster.is_none() && s.memory.divergence.needs_proof()
     {
         return Upstream::Nobody;

@@ -256,6 +256,22 @@ mod tests {
     }
 
     #[test]
+    fn follow_upstream_of_a_replica_that_is_rewound_before_its_leader_is_the_remote_primary() {
+        let mut driver = member(false, false);
+        driver.cluster.members[0].data.may_have_diverged = true;
+        driver.rest();
+        driver.die();
+        driver.machine.memory.divergence.rewound();
+        driver.pass_time(MINUTE, |_| false);
+        assert!(driver.saw(|it| matches!(
+            it,
+            Action::StartJob(Job::Start {
+                upstream: Upstream::Remote(_)
+            })
+        )));
+    }
+
+    #[test]
     fn race_replaced_primary_lets_a_demoted_cluster_elect_an_unverified_member_only_if_all_are() {
         for are_all_unverified in [false, true] {
             let mut driver = member(true, false);
