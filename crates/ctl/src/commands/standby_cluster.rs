@@ -5,7 +5,7 @@ use primacy_client::members::leader;
 use primacy_client::{Remote, Target, global_config};
 use primacy_ha::link::changes;
 use primacy_model::link::SiteRole;
-use primacy_model::{Cluster, Member, MemberName, ProblemKind, Role, State};
+use primacy_model::{Cluster, Member, MemberName, ProblemKind, ReplicationState, Role, State};
 use primacy_net::Method;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -105,6 +105,7 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
         ),
         Kind::Demote => {
             let config = stored_config(cluster);
+            let is_named = changes::names_upstream(&section);
             let demotion = match is_linked {
                 true => returning::plan(&progress, &remote, &config, &leader, section).await,
                 false => changes::demote(&config, section, &[], None),
@@ -115,6 +116,15 @@ pub(super) async fn run(context: &mut Context, kind: Kind) -> Result<(), Failure
                      commits of this site, first run `primacy promote-cluster` in the other site. Otherwise add --host. Nothing was changed"
                 );
             };
+            // The record of the other site may be older than the failover that has replaced this one.
+            let is_replaced =
+                (leader.data.problems.iter()).any(|it| it.is(ProblemKind::SiteSuperseded));
+            if !is_named && !is_replaced && returning::gives_way_to_test(&config, &demotion) {
+                refuse!(
+                    "the other site was promoted for a test, and {scope} would lose all its commits since then. To end the test, run \
+                     `primacy demote-cluster` in the other site. To keep the data of the test instead, add --host. Nothing was changed"
+                );
+            }
             for note in returning::notes(scope, &config, &demotion) {
                 context.print(note)?;
             }
@@ -190,6 +200,27 @@ async fn confirmed_promotion(
         context.warn(format!(
             "{scope} has not followed the other site since its last test or split brain. It keeps its own commits of that time, and \
              lacks those of the other site"
+        ));
+    }
+    // The key of a replica that streams may only be newer than the leader's.
+    let is_ahead = |it: &&Member| {
+        it.data.replication_state != Some(ReplicationState::Streaming)
+            && !it.data.may_have_diverged
+            && leader
+                .data
+                .xlog_location
+                .is_some_and(|own| it.data.xlog_location > Some(own))
+    };
+    if let Some(Member { name, .. }) = cluster
+        .members
+        .iter()
+        .find(is_ahead)
+        .filter(|_| section.is_some())
+    {
+        context.warn(format!(
+            "{name} has more WAL than the standby leader {}, and this promotion gives up those commits. To keep them, first run \
+             `primacy switchover {scope} --candidate {name}`",
+            leader.name
         ));
     }
     if has_problem(ProblemKind::SiteSuperseded) {

@@ -66,6 +66,17 @@ pub(crate) async fn plan(
     )
 }
 
+/// Returns whether production would follow a site that is being tested.
+pub(crate) fn gives_way_to_test(config: &Map, demotion: &Demotion) -> bool {
+    let links = Links::of(config);
+    let is_tested = |site: &Site| site.purpose == Some(Purpose::Test);
+    let is_upstream = |site: &Site| {
+        (demotion.upstream.as_ref())
+            .is_some_and(|it| it.name == site.name && it.role != SiteRole::Standby)
+    };
+    !is_tested(&links.own) && (links.others.values()).any(|it| is_upstream(it) && is_tested(it))
+}
+
 /// Describes what the demotion gives up. In a switch by hand, the other site is promoted afterwards, and nothing is lost.
 pub(crate) fn notes(scope: &str, config: &Map, demotion: &Demotion) -> Vec<String> {
     let Some(upstream) = demotion
@@ -85,14 +96,8 @@ pub(crate) fn notes(scope: &str, config: &Map, demotion: &Demotion) -> Vec<Strin
             "{scope} has written {size} of WAL that {name} lacks, including the unused rest of each switched WAL file."
         ));
     }
-    let links = Links::of(config);
-    let is_tested = |site: &Site| site.purpose == Some(Purpose::Test);
-    if (links.others.values()).any(|it| it.name == *name && is_tested(it)) && !is_tested(&links.own)
-    {
-        notes.push(format!(
-            "WARNING: {name} was promoted for a test, so {scope} gives up all its commits since that test began. To end the test \
-             instead, run `primacy demote-cluster {name}` in {name}."
-        ));
+    if gives_way_to_test(config, demotion) {
+        notes.push(format!("{name} was promoted for a test, so {scope} gives up all its commits since that test began."));
     }
     if upstream.role == SiteRole::Unknown {
         notes.push(format!(
