@@ -15,10 +15,10 @@ use serde_json::Value;
 use crate::certificates::Certificates;
 use crate::http::{self, Response};
 use crate::network::{self, Machine};
-use crate::processes;
 use crate::programs::CommandLine;
 use crate::scratch::Scratch;
 use crate::wait::wait_until;
+use crate::{priority, processes};
 
 /// Maximum time for a read request. It allows for a machine that stalls for seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -120,8 +120,13 @@ impl Agent {
             .create(true)
             .append(true)
             .open(self.log_file())?;
-        let mut command = scratch.command_on(self.machine.as_ref(), &self.command.program);
+        let is_primacy = self.command.arguments == ["agent"];
+        let mut command = match is_primacy {
+            true => scratch.command_on(self.machine.as_ref(), "setsid"),
+            false => scratch.command_on(self.machine.as_ref(), &self.command.program),
+        };
         command
+            .args(is_primacy.then_some(&self.command.program))
             .args(&self.command.arguments)
             .arg(&self.config)
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
@@ -129,17 +134,12 @@ impl Agent {
             .stdin(std::process::Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
-        // Primacy gets the priority that its unit permits, if the test may grant it. The child inherits it from the thread.
-        let is_primacy = self.command.arguments == ["agent"];
-        let starter = std::thread::spawn(move || {
-            if is_primacy {
-                let _ = rustix::process::setpriority_process(None, -15);
-            }
-            command.spawn()
-        });
-        let child = (starter.join())
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            .with_context(|| format!("cannot run {}", self.command.program.display()))?;
+        let child = match is_primacy {
+            true => priority::spawn(command),
+            false => command.spawn(),
+        };
+        let child =
+            child.with_context(|| format!("cannot run {}", self.command.program.display()))?;
         self.process = Some(child);
         Ok(())
     }

@@ -30,6 +30,7 @@ pub mod openapi;
 pub mod patroni;
 pub mod pool;
 pub mod ports;
+mod priority;
 pub mod processes;
 pub mod programs;
 pub mod relay;
