@@ -114,6 +114,11 @@ async fn restore_with_a_second_site_and_pgbackrest_as_root() -> Result<()> {
 }
 
 #[tokio::test]
+async fn wal_that_a_site_is_missing_with_pgbackrest_as_root() -> Result<()> {
+    follow(&["tests/manual/site-gaps.md"], false).await
+}
+
+#[tokio::test]
 async fn hosts_lost_in_a_switch_of_sites_as_root() -> Result<()> {
     follow(&["tests/manual/site-switch.md"], false).await
 }

@@ -11,7 +11,7 @@ use primacy_ha::Event;
 use primacy_ha::link::{
     ANSWER_TIMEOUT, Contacts, ROUND_INTERVAL, Reply, Round, may_be_linked, position,
 };
-use primacy_model::{Cluster, ConnUrl, MemberData, ReplicationState, WalStatus};
+use primacy_model::{Cluster, ConnUrl, MemberData, ReplicationState, Role, WalStatus};
 use primacy_postgres::{Error, Server};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -148,7 +148,12 @@ pub(crate) fn linked_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
     let cluster = status.view.as_deref().unwrap_or(&UNKNOWN);
     // A standby leader releases its lock for a new copy, which the other site's reports permit.
     let has_other_leader = cluster.leader_name().is_some_and(|it| *it != status.name);
-    let is_needed = status.lease_until.is_some() || !has_other_leader || !streams(status);
+    let is_leader_cut_off = cluster.leader_member().is_some_and(|it| {
+        it.data.role == Some(Role::StandbyLeader)
+            && it.data.replication_state != Some(ReplicationState::Streaming)
+    });
+    let is_needed =
+        status.lease_until.is_some() || !has_other_leader || is_leader_cut_off || !streams(status);
     (is_needed && may_be_linked(&status.scope, &status.global, cluster)).then_some(cluster)
 }
 

@@ -991,8 +991,8 @@ rules! {
         remedy: "If that promotion was a mistake, run `primacy promote-cluster` here. If the applications now use the other site, run `primacy demote-cluster`.",
     }
     StandbyClusterGiveUp = "standby-cluster.give-up" {
-        condition: "A standby leader releases the lock before `reinit`. It also does so if its WAL has diverged, no rewind is possible now, and another member can lead.",
-        reason: "The other members receive WAL only through the standby leader.",
+        condition: "A standby leader releases the lock before `reinit`. It also does so if its WAL has diverged, no rewind is possible now, and another member can lead, or if it has received no WAL for `ttl`, and a candidate has more.",
+        reason: "The other members receive WAL only through the standby leader, and a promotion keeps only its WAL.",
         remedy: "`primacy check` shows whether the member needs `reinit`.",
     }
 

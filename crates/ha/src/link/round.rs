@@ -169,6 +169,13 @@ impl Round<'_> {
         };
         let remedy = match self.global.upstream_site() == Some(site) {
             true => format!("If {name} is lost, run `primacy promote-cluster {scope}`"),
+            false if self.global.links.own.purpose == Some(Purpose::Test) && self.is_primary() => {
+                format!(
+                    "{scope} was promoted for a test, and has not replicated since. If {name} is lost, and {scope} is to replace it, run \
+                     `primacy promote-cluster {scope}`. To keep {scope} as a separate cluster, run `{}`",
+                    unlink(scope, name)
+                )
+            }
             false => format!(
                 "If {name} is gone permanently, run `{}`",
                 unlink(scope, name)

@@ -252,6 +252,35 @@ fn standby_cluster_give_up_needs_a_failed_repair_and_a_successor() {
 }
 
 #[test]
+fn standby_cluster_give_up_when_a_candidate_has_wal_that_does_not_arrive() {
+    let release = Step::Store(StoreStep::ReleaseLeader { optime: None });
+    let later = POSITION.0 + 1000;
+    let overtaken = |change: fn(&mut World)| {
+        let mut w = following("a").peers(&[("pg2", Some(later))]);
+        w.server.wal.as_mut().unwrap().receiver = None;
+        w.memory.race.wal_moved = Some((POSITION, Some(NOW - w.global.ttl)));
+        let data = &mut w.cluster.members[1].data;
+        (data.release, data.xlog_location) = (Some("0.8.0".into()), Some(Lsn(later)));
+        change(&mut w);
+        w
+    };
+    let w = overtaken(|_| ());
+    assert_eq!(w.because(Rule::StandbyClusterGiveUp), release);
+    assert_ne!(w.silence().step(), release);
+    let keeps_lock: [fn(&mut World); 6] = [
+        |w| w.memory.race.wal_moved = Some((POSITION, Some(NOW))),
+        |w| w.global.pause = true,
+        |w| w.cluster.members[1].data.may_have_diverged = true,
+        |w| w.cluster.members[1].data.release = None,
+        |w| w.cluster.members[1].data.xlog_location = Some(POSITION),
+        |w| w.server.wal.as_mut().unwrap().replay_lsn = Lsn(2 * POSITION.0),
+    ];
+    for (row, change) in keeps_lock.into_iter().enumerate() {
+        assert_ne!(overtaken(change).step(), release, "row {row}");
+    }
+}
+
+#[test]
 fn each_conflict_names_one_command() {
     let primary = || shop(true, json!({}));
     for (w, role, term, expected) in [

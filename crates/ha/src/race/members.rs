@@ -37,7 +37,7 @@ pub(crate) fn everybody(
     first
 }
 
-fn member_url(member: &Member) -> Option<(MemberName, String)> {
+pub(crate) fn member_url(member: &Member) -> Option<(MemberName, String)> {
     Some((member.name.clone(), member.data.api_url.clone()?))
 }
 

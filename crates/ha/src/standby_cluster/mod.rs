@@ -9,14 +9,18 @@ pub(crate) mod remote;
 #[cfg(test)]
 mod tests;
 
-use primacy_model::Cluster;
+use std::collections::BTreeMap;
+
 use primacy_model::link::SWITCH_KEY;
+use primacy_model::{Cluster, Member};
 
 use crate::decision::{DemotionMode, Step, StoreStep};
 use crate::leader::demotion::demote;
 use crate::leader::history;
 use crate::operation::state::PendingOperation;
-use crate::reasons::{Reasons, RuleResult};
+use crate::race::members::{everybody, failover_limitation, member_url};
+use crate::race::position::WalPosition;
+use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::{follow, link, switchover};
@@ -104,10 +108,51 @@ pub(crate) fn give_up(
         "an operator asked for a new copy"
     } else if is_stuck && !s.global.pause && switchover::anybody_can_take_over(s, cluster, why)? {
         "my WAL has diverged, and cannot be rewound now"
+    } else if is_overtaken(s, cluster)? {
+        "I receive no WAL, and another member has more"
     } else {
         return Ok(None);
     };
     why.record(Rule::StandbyClusterGiveUp, reason);
     why.summary(format!("released leader key voluntarily: {reason}"));
     Ok(Some(Step::Store(StoreStep::ReleaseLeader { optime: None })))
+}
+
+/// Returns whether a candidate has WAL that this standby leader has stopped receiving. A new copy is such a candidate after the remote
+/// primary has removed the WAL that the others need. A promotion of this member would give up that candidate's commits.
+fn is_overtaken(s: &Situation<'_>, cluster: &Cluster) -> RuleResult<bool> {
+    let Some((wal, (_, moved))) = s.wal().zip(s.memory.race.wal_moved) else {
+        return Ok(false);
+    };
+    // A member that reads the archive is ahead for moments, and ahead of a delayed standby leader for ever.
+    let is_delayed =
+        (s.global.standby_cluster.iter()).any(|it| it.recovery_min_apply_delay.is_some());
+    let is_stalled = !link::streams(s) && moved.is_none_or(|at| s.now.since(at) >= s.global.ttl);
+    if !is_stalled || is_delayed || s.global.pause {
+        return Ok(false);
+    }
+    let mine = WalPosition::of(wal);
+    // Patroni does not say whether its member has the commits of a test or a split brain.
+    let is_ahead = |it: &&Member| {
+        let position = (it.data.xlog_location).map(|lsn| WalPosition::new(it.data.timeline, lsn));
+        it.data.release.is_some()
+            && !it.data.may_have_diverged
+            && it.data.withdrawn.is_none()
+            && !it.data.tags.nofailover()
+            && position.is_some_and(|it| it.is_ahead_of(mine))
+    };
+    let ahead = s.others(cluster).filter(is_ahead);
+    let ahead: BTreeMap<_, _> = ahead.filter_map(member_url).collect();
+    if ahead.is_empty() {
+        return Ok(false);
+    }
+    let Some(peers) = s.peers else {
+        return Err(NeedsPeerReports(everybody(s, cluster, ahead)));
+    };
+    let mut reports = ahead.keys().filter_map(|name| peers.get(name)?.as_ref());
+    Ok(reports.any(|it| {
+        it.in_recovery
+            && failover_limitation(it).is_none()
+            && WalPosition::of_peer(it).is_ahead_of(mine)
+    }))
 }
