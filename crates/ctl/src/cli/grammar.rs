@@ -131,7 +131,7 @@ const SUMMARIES: [Summary; 37] = [
     Summary(
         SWITCHOVER_SITE,
         "[OPTIONS] --to FILE [CLUSTER_NAME]",
-        "Exchange the roles of this cluster and its standby cluster, without losing a commit (experimental)",
+        "Exchange the roles of this cluster and its standby cluster, without losing a commit",
     ),
     Summary(
         TEST_NOTIFICATION,

@@ -170,10 +170,10 @@ pub(super) fn arguments(command: &str) -> Vec<Arg> {
             client_name(),
             flag("router", "Invite a router, through which applications connect, instead of a member"),
             flag("witness", "Invite a witness, a voting member of the embedded Raft store that runs no PostgreSQL"),
-            value("standby-cluster", "NAME", "Invite the first member of a new standby cluster with this name, which replicates from this cluster (experimental)"),
+            value("standby-cluster", "NAME", "Invite the first member of a new standby cluster with this name, which replicates from this cluster"),
             value("clients", "NETWORK", "With --standby-cluster: an additional network from which applications and routers may log in to the standby cluster; may be repeated").action(ArgAction::Append),
             flag("rekey", "With --standby-cluster: give an existing standby cluster its new certificates after `primacy rekey --compromised`, instead of creating one"),
-            flag("switchover", "Give `primacy switchover-site` in the other cluster administrative access to this cluster for one hour (experimental)"),
+            flag("switchover", "Give `primacy switchover-site` in the other cluster administrative access to this cluster for one hour"),
             file(
                 "output",
                 Some('o'),
