@@ -12,10 +12,13 @@ use serde_json::json;
 
 /// Seconds between watchdog expiry and lease expiry. With these short leases, the default would leave too little time for a demotion.
 const SAFETY_MARGIN: u64 = 2;
+/// Seconds that a leader without a store has for its shutdown before the watchdog expires. A busy machine needs more than two.
+const RETRY_TIMEOUT: u64 = 5;
+
 /// Returns a `ttl` that lets a leader without a store finish its demotion before the watchdog expires.
 fn ttl(store: StoreKind) -> u64 {
     match store {
-        StoreKind::Embedded => 10,
+        StoreKind::Embedded => 14,
         _ => 20,
     }
 }
@@ -32,6 +35,7 @@ mod quick {
         let mut cluster = builder
             .dynamic("synchronous_mode", json!(false))
             .dynamic("ttl", json!(ttl))
+            .dynamic("retry_timeout", json!(RETRY_TIMEOUT))
             .prepare()
             .await?;
         let mut devices = Vec::new();
