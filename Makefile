@@ -8,7 +8,7 @@ NEXTEST := $(CARGO) nextest run --workspace --locked
 
 .PHONY: help setup build deb dist demo test test-full test-long test-upgrade test-patroni test-docs test-deb test-dist test-container \
     test-ansible test-promises test-release test-kubernetes sim sim-seeds sim-mutants seal-model chaos soak fuzz audit bench docs fmt lint lint-scripts \
-    gate image release-notes release-files lint-workflows
+    gate image release-notes release-files last-release lint-workflows
 
 help:
 	@echo 'make demo          three members that survive the loss of their primary'
@@ -76,12 +76,16 @@ gate:
 demo: build
 	@exec "$(EXECUTABLES)/primacy" demo $(ARGS)
 
+LAST_RELEASE := $(lastword $(shell grep -oE 'from_[0-9a-f]{7,}' tests/e2e/releases/mod.rs))
+last-release:
+	@scripts/release.sh $(LAST_RELEASE:from_%=%)
+
 test: PROFILE := quick
 test-full: PROFILE := full
 test-long: PROFILE := long
 test-promises: PROFILE := promises
 test-upgrade test-release: PROFILE := releases
-test-release: ONLY := $(lastword $(shell grep -oE 'from_[0-9a-f]{7,}' tests/e2e/releases/mod.rs))::embedded
+test-release: ONLY := $(LAST_RELEASE)::embedded
 test test-full test-long test-promises test-upgrade test-release:
 	@scripts/setup.sh tests
 	@scripts/alone.sh scripts/test.py $(PROFILE) $(if $(value ONLY),--only '$(value ONLY)') $(STORE:%=--store %) $(PG:%=--pg %) $(PART:%=--part %) \
