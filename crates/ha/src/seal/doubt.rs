@@ -114,10 +114,14 @@ impl Doubt {
         if let Some(rivals) = &self.rivals {
             self.contacts
                 .retain(|name, _| rivals.members.contains_key(name));
+            // Promises count only while the leader relies on them: a member that has joined since has made none.
+            let promised_until = state.promised_until.unwrap_or_default();
+            let latest = self.protected_until.max(now + rivals.timeout);
+            self.deadline = self.deadline.min(latest.max(promised_until));
             if before.0.is_none() {
-                self.extend(self.protected_until.max(now + rivals.timeout), now);
+                self.extend(latest, now);
             }
-            self.extend(state.promised_until.unwrap_or_default(), now);
+            self.extend(promised_until, now);
         }
         before.0 != self.rivals || before.1 != self.deadline
     }

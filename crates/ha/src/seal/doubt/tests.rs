@@ -28,6 +28,8 @@ struct Case {
     frozen: Range<u64>,
     promoted_at: Option<u64>,
     promised_until: Option<u64>,
+    /// When the store returns, so that the leader no longer relies on the promises.
+    relies_until: u64,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -49,6 +51,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         frozen: 0..0,
         promoted_at: None,
         promised_until: None,
+        relies_until: END,
     };
     case.world.global.primary_silence_timeout = Duration::from_secs(1);
     for member in &mut case.world.cluster.members {
@@ -73,7 +76,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
             view: (!is_faulty || case.read_time.is_some()).then_some(view),
             global: &case.world.global,
             silence_timeout: case.world.global.primary_silence_timeout,
-            promised_until: case.promised_until.map(at),
+            promised_until: (case.promised_until.map(at)).filter(|_| millis < case.relies_until),
         };
         doubt.follow(&state, now);
         let is_lost = |name: &str| is_faulty && case.lost.contains(&name);
@@ -126,7 +129,7 @@ type Change = fn(&mut Case);
 #[test]
 fn a_leader_without_members_and_store_doubts_after_the_timeout() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, &[u64]); 9] = [
+    let rows: [(&str, Change, &[u64]); 10] = [
         ("three members", |_| {}, &[11_000]),
         ("two members", two_members, &[11_000]),
         ("quorum mode", quorum, &[11_000]),
@@ -134,6 +137,7 @@ fn a_leader_without_members_and_store_doubts_after_the_timeout() {
         ("the voters return", |c| c.fault_until = 14_200, &[11_000, 14_500]),
         ("the first ttl ends", |c| (c.promoted_at, c.world.global.ttl) = (Some(10), at(15_000).0), &[15_000]),
         ("the promises end", |c| c.promised_until = Some(16_000), &[16_000]),
+        ("the promises are those of an earlier outage", |c| (c.promised_until, c.relies_until) = (Some(30_000), 5000), &[11_000]),
         ("a read takes longer than the timeout", |c| c.read_time = Some(1200), &[11_000]),
         ("a freeze ends before the deadline", |c| c.frozen = FAULT..10_500, &[11_500]),
     ];
