@@ -124,6 +124,7 @@ fn why_not_suspended(world: &World, deposed: Deposed) -> Option<&'static str> {
     let notice = deposed.silence_timeout * 3 / 2;
     let since = |time| faults::since(world, world.now().saturating_sub(time));
     let agent = world.nodes[deposed.node].agent.as_ref();
+    let joined_at = agent.and_then(|it| it.joined_at);
     let was_frozen = since(notice).any(|(node, what)| {
         node == deposed.node && matches!(what, What::FreezeAgent | What::SuspendNode)
     });
@@ -134,7 +135,7 @@ fn why_not_suspended(world: &World, deposed: Deposed) -> Option<&'static str> {
             "an unconfirmed commit, before a deposed leader can doubt",
         ),
         (
-            was_frozen || agent.is_none_or(|it| it.since + notice > deposed.at),
+            was_frozen || joined_at.is_none_or(|at| at + notice > deposed.at),
             "an unconfirmed commit of a deposed leader whose agent is down, frozen, or new",
         ),
         (

@@ -134,8 +134,8 @@ pub(crate) struct Agent {
     pub(crate) pulses: PulseClient,
     pub(crate) standbys: StandbyWatch,
     pub(crate) verifier: Verifier,
-    /// The agent has read the store, which the real one does before it starts its machine.
-    has_joined: bool,
+    /// When the agent first read the store, which the real one does before it starts its machine.
+    pub(crate) joined_at: Option<Instant>,
     /// The servers of former leaders that the agent could not reach when it last asked them.
     pub(crate) unreached: Vec<NodeId>,
 }

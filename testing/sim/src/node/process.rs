@@ -61,7 +61,7 @@ impl World {
             pulses: PulseClient::default(),
             standbys: StandbyWatch::default(),
             verifier: Verifier::default(),
-            has_joined: false,
+            joined_at: None,
             unreached: Vec::new(),
         });
         self.trace(
@@ -203,10 +203,12 @@ impl World {
 
     /// Models `Server::resume_abandoned` after an agent's first read of the store.
     fn join(&mut self, task: AgentTask) {
+        let now = self.now();
         if let Some(agent) = &mut self.nodes[task.node].agent
             && agent.task == task
-            && !std::mem::replace(&mut agent.has_joined, true)
+            && agent.joined_at.is_none()
         {
+            agent.joined_at = Some(now);
             self.resume_server(task.node);
         }
     }
