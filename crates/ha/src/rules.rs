@@ -931,7 +931,7 @@ rules! {
 
     FailsafeAsk = "failsafe.ask" {
         condition: "In failsafe mode, a primary that loses the store asks all members whether they accept it as the leader. If \
-                    `failsafe_mode` is not set, it does so for about a minute.",
+                    `failsafe_mode` is not set, it does so for up to 90 s.",
         reason: "It may continue only if no other member takes over.",
         remedy: "Restore the connection to the store.",
     }

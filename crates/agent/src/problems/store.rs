@@ -109,7 +109,7 @@ fn consequence(status: &StatusSnapshot) -> String {
             ". This primary continues while all other members respond (failsafe mode)".into()
         }
         Some(until) if status.global.bridges_outages => format!(
-            ". This primary stops accepting writes in {} s, or about a minute after the failure if all other members agree",
+            ". This primary stops accepting writes in {} s, or within 90 s of the failure if all other members agree",
             (until - now).as_secs()
         ),
         Some(until) => format!(

@@ -74,7 +74,7 @@ pub(super) static GROUPS: &[Group] = &[
             "check_timeline" Unchecked(&Bool), Is("false"), Live =>
                 "Whether a replica must be on the cluster's newest timeline to be eligible for promotion.";
             "failsafe_mode" Unchecked(&Bool), Unset, Live =>
-                "Whether the primary keeps running while it cannot reach the DCS. With `true`, it continues for as long as all other members respond to it. If the setting is absent, it continues under the same condition for about a minute, provided that no member runs Patroni. With `false`, it is demoted before its lease expires.";
+                "Whether the primary keeps running while it cannot reach the DCS. With `true`, it continues for as long as all other members respond to it. If the setting is absent, it continues under the same condition for 90 s minus `retry_timeout`, provided that no member runs Patroni. With `false`, it is demoted before its lease expires.";
             "pause" Unchecked(&Bool), Is("false"), Live =>
                 "Whether the cluster is in maintenance mode. In this mode, the agents monitor PostgreSQL, but do not start, stop, or promote it automatically. Change the setting with `primacy pause` and `primacy resume`.";
             "primary_start_timeout" Seconds(0), Is("300"), Live =>

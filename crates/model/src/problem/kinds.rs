@@ -151,13 +151,13 @@ kinds! {
         => "Run `primacy check` in both clusters: it prints the next command to run. Also check that the firewalls allow connections to PostgreSQL's port between the two clusters, in both directions.";
 
     StoreUnreachable "store.unreachable" Critical:
-        "A member cannot reach the DCS, so it cannot take part in a failover. If it is the leader, its primary stops accepting writes, by default after about a minute at the latest. The primary continues in maintenance mode, and also with `failsafe_mode: true` while all other members respond."
+        "A member cannot reach the DCS, so it cannot take part in a failover. If it is the leader, its primary stops accepting writes, by default after 90 s at the latest. The primary continues in maintenance mode, and also with `failsafe_mode: true` while all other members respond."
         => "Run `primacy store status` on that member, which shows the members of the DCS that do not respond. Start them, or repair the network connection to them.";
     StoreRefusesWrites "store.refuses-writes" Critical:
         "The DCS responds, but refuses writes, for example because it is full. The leader keeps its lock, so the primary keeps running. However, no failover is possible, and `primacy list` shows outdated values."
         => "If etcd is full, run `etcdctl compact`, `etcdctl defrag`, and `etcdctl alarm disarm`, and set etcd's option `--auto-compaction-retention` so that it does not fill up again. Otherwise check the quota of the DCS, and the agent's permissions in the DCS.";
     StoreNoMajority "store.no-majority" Critical:
-        "The DCS has lost its quorum, or would lose it if the leader's host failed. Without a quorum, no failover is possible, and by default the primary stops accepting writes after about a minute at the latest."
+        "The DCS has lost its quorum, or would lose it if the leader's host failed. Without a quorum, no failover is possible, and by default the primary stops accepting writes after 90 s at the latest."
         => "Run `primacy store status`, and start the members of the DCS that are down. Check that the firewalls allow connections between all of them. Use `primacy store recover` only for the embedded store, and only if a majority of its voting members can never return.";
     StoreMemberSilent "store.member-silent" Warning:
         "A member of the DCS is unresponsive, is still catching up, or cannot reach another member of the DCS. The DCS therefore tolerates fewer additional failures. The agents monitor only the embedded store for this problem; for an external DCS, `primacy check` finds it."
