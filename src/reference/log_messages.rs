@@ -33,15 +33,22 @@ fn log_messages_page_is_current() {
     for (call, level) in CALLS {
         for (at, _) in source.match_indices(call) {
             let (before, arguments) = source.split_at(at + call.len());
-            messages.extend(message(before, arguments).map(|text| format!("| {level} | {text} |")));
+            messages.extend(message(before, arguments).map(|text| (level, text)));
         }
     }
     let mut table = String::from("\n| Level | Text | Cause | What to do |\n|---|---|---|---|\n");
-    for start in &messages {
-        let explanation = page.lines().find_map(|row| row.strip_prefix(start));
+    let mut list = String::from("\nThe following messages need no further explanation:\n\n");
+    for (level, text) in &messages {
+        let item = format!("- {level}: {text}\n");
+        if page.contains(&item) {
+            list += &item;
+            continue;
+        }
+        let start = format!("| {level} | {text} |");
+        let explanation = page.lines().find_map(|row| row.strip_prefix(&start));
         table += &format!("{start}{}\n", explanation.unwrap_or(" ? | ? |"));
     }
-    assert_current(PAGE, &table);
+    assert_current(PAGE, &format!("{table}{list}"));
     assert!(!table.contains("| ? |"), "fill in each `?` in {PAGE}");
 
     let literals = BTreeSet::from_iter(source.split('"').map(template));
