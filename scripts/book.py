@@ -13,6 +13,7 @@ from urllib.parse import unquote, urlsplit
 ROOT = Path(__file__).resolve().parent.parent
 BOOK = ROOT / "target/book"
 CONTENTS = ROOT / "docs/SUMMARY.md"
+FOR_DEVELOPERS = {ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/develop/*.md")} - {ROOT / "docs/develop/benchmarks.md"}
 
 
 def render(work: Path) -> None:
@@ -21,6 +22,8 @@ def render(work: Path) -> None:
     shutil.copytree(ROOT / "docs", source / "docs")
     for page in ROOT.glob("*.md"):
         shutil.copy(page, source)
+    for page in FOR_DEVELOPERS:
+        (source / page.relative_to(ROOT)).unlink()
     for name in ("book.toml", "book.css"):
         shutil.move(source / "docs" / name, work)
     contents = CONTENTS.read_text() + "\n[All pages](SUMMARY.md)\n"
@@ -31,7 +34,7 @@ def render(work: Path) -> None:
 
 def faults() -> Iterator[str]:
     pages = {path: path.read_text() for path in BOOK.resolve().rglob("*.html")}
-    for source in sorted((ROOT / "docs").rglob("*.md")):
+    for source in sorted(set((ROOT / "docs").rglob("*.md")) - FOR_DEVELOPERS):
         if not (BOOK / source.relative_to(ROOT)).with_suffix(".html").exists():
             yield f"{source} is not in the navigation: add it to {CONTENTS}"
     for page, text in sorted(pages.items()):

@@ -41,5 +41,5 @@ scripts/licenses.py > "$root/usr/share/doc/primacy/THIRD-PARTY-LICENSES"
 gzip -9nc CHANGELOG.md > "$root/usr/share/doc/primacy/CHANGELOG.md.gz"
 # The pages keep their relative paths, so that their links work.
 install -d "$root/usr/share/doc/primacy/manual"
-cp -r --parents {README,CHANGELOG,CONTRIBUTING,SECURITY}.md docs/SUMMARY.md docs/*/ "$root/usr/share/doc/primacy/manual"
+cp -r --parents {README,CHANGELOG,SECURITY}.md docs/{SUMMARY.md,operate,reference,images,develop/benchmarks.md} "$root/usr/share/doc/primacy/manual"
 chmod -R u=rwX,go=rX "$root"
