@@ -3,7 +3,7 @@
 # A standby leader gets the address too, unless you set `trigger-key: /primary`.
 #
 # After `primacy init`, the REST API uses HTTPS, and listens only on the member's own address. Set dcs-endpoints to https://ADDRESS:8008/, and
-# make vip-manager trust the CAs in /etc/primacy/tls/all.pem (untested). See "Virtual IP address" in docs/operate/integrations.md.
+# make vip-manager trust the CAs in /etc/primacy/tls/all.pem (untested). See "vip-manager" in docs/reference/tools.md.
 #
 # While the agent does not respond, vip-manager 3.0.0 keeps the address, even if another member leads. Stop it together with the agent, and
 # use SIGINT, the only signal that makes it release the address. It may hang after the release, which delays the stop of the agent until
