@@ -205,11 +205,15 @@ impl What {
         )
     }
 
-    /// Returns whether the fault can hold up a message between members for seconds.
+    /// Returns whether the fault can hold up a pulse, a takeover, or the news of it for seconds.
     pub(crate) fn delays_messages(&self) -> bool {
         matches!(
             self,
-            What::SlowNetwork | What::LossyNetwork | What::SlowLink(_) | What::LossyLink(_)
+            What::SlowNetwork
+                | What::LossyNetwork
+                | What::SlowLink(_)
+                | What::LossyLink(_)
+                | What::RequestsToStoreLate
         )
     }
 
