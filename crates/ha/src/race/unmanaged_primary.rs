@@ -72,13 +72,16 @@ fn last_primaries(s: &Situation<'_>, cluster: &Cluster) -> Vec<ConnUrl> {
 
 impl Machine {
     /// Records whether the leader's agent stops its primary when the lease ends. An agent that has exited in maintenance mode may leave a
-    /// member key from before, or none.
+    /// member key from before, or none, so only a key that was written since then counts.
     pub(crate) fn note_management(&mut self, cluster: &Cluster) {
         let race = &mut self.memory.race;
+        let leader = cluster.leader_member();
         if self.global.pause {
             race.was_leader_managed = false;
-        } else if let Some(leader) = cluster.leader_member() {
-            race.was_leader_managed = !leader.data.pause;
+            race.leader_version_in_pause = leader.map(|it| it.version);
+        } else if let Some(leader) = leader {
+            race.was_leader_managed =
+                !leader.data.pause && race.leader_version_in_pause != Some(leader.version);
         }
         if self.global.pause || !cluster.is_unlocked() {
             race.unmanaged_primary = None;

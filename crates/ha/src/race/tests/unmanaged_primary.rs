@@ -71,18 +71,22 @@ fn a_new_agent_finds_the_last_primary_in_the_status_key() {
 #[test]
 fn a_leader_is_managed_only_after_it_has_left_maintenance_mode_itself() {
     let mut machine = Driver::starting(World::of("pg2")).machine;
-    // Each row has the cluster's pause, that in the leader's member key, and the result.
+    // Each row has the cluster's pause, the version and the pause of the leader's member key, and the result.
     for (is_paused, published, is_managed) in [
-        (false, Some(false), true),
+        (false, Some((1, false)), true),
         (false, None, true),
-        (true, Some(false), false),
+        (true, Some((1, false)), false),
         (false, None, false),
-        (false, Some(true), false),
-        (false, Some(false), true),
+        (false, Some((1, false)), false),
+        (false, Some((2, true)), false),
+        (false, Some((3, false)), true),
     ] {
         let mut cluster = World::of("pg2").cluster;
         match published {
-            Some(pause) => cluster.members[0].data.pause = pause,
+            Some((version, pause)) => {
+                cluster.members[0].version = primacy_model::Version(version);
+                cluster.members[0].data.pause = pause;
+            }
             None => drop(cluster.members.remove(0)),
         }
         machine.global.pause = is_paused;
