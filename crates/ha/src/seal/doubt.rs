@@ -99,9 +99,10 @@ impl Doubt {
         let before = (self.rivals.clone(), self.deadline);
         match state.view {
             view if !state.has_lease => {
-                // An agent that finds a primary does not know for how long it has led.
-                if !state.role.accepts_writes() && view.is_some_and(|it| !it.is_led_by(state.name))
-                {
+                // An agent that finds a primary does not know for how long it has led. A leader that returns is not new to its standbys.
+                let is_other =
+                    |it: &Cluster| !it.is_led_by(state.name) && !it.sync.has_leader(state.name);
+                if !state.role.accepts_writes() && view.is_some_and(is_other) {
                     self.protected_until = now + state.global.ttl;
                 }
                 self.rivals = None;

@@ -27,6 +27,8 @@ struct Case {
     fault_until: u64,
     frozen: Range<u64>,
     promoted_at: Option<u64>,
+    /// The leader that `/sync` names before the promotion.
+    predecessor: &'static str,
     promised_until: Option<u64>,
     /// When the store returns, so that the leader no longer relies on the promises.
     relies_until: u64,
@@ -50,6 +52,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         fault_until: END,
         frozen: 0..0,
         promoted_at: None,
+        predecessor: "pg3",
         promised_until: None,
         relies_until: END,
     };
@@ -58,7 +61,12 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         member.data.seals = true;
     }
     change(&mut case);
-    let (me, unlocked) = (MemberName::from("pg1"), World::unlocked("pg1").cluster);
+    let (me, unlocked) = (
+        MemberName::from("pg1"),
+        World::unlocked("pg1")
+            .sync(case.predecessor, &["pg2"])
+            .cluster,
+    );
     let (mut doubt, mut outcome) = (Doubt::default(), Outcome::default());
     let mut read: Option<(u64, u64)> = None;
     for millis in (0..END).step_by(10).filter(|it| !case.frozen.contains(it)) {
@@ -129,13 +137,14 @@ type Change = fn(&mut Case);
 #[test]
 fn a_leader_without_members_and_store_doubts_after_the_timeout() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, &[u64]); 10] = [
+    let rows: [(&str, Change, &[u64]); 11] = [
         ("three members", |_| {}, &[11_000]),
         ("two members", two_members, &[11_000]),
         ("quorum mode", quorum, &[11_000]),
         ("a longer timeout", |c| c.world.global.primary_silence_timeout *= 3, &[13_000]),
         ("the voters return", |c| c.fault_until = 14_200, &[11_000, 14_500]),
         ("the first ttl ends", |c| (c.promoted_at, c.world.global.ttl) = (Some(10), at(15_000).0), &[15_000]),
+        ("the last leader has returned", |c| (c.promoted_at, c.predecessor) = (Some(1000), "pg1"), &[11_000]),
         ("the promises end", |c| c.promised_until = Some(16_000), &[16_000]),
         ("the promises are those of an earlier outage", |c| (c.promised_until, c.relies_until) = (Some(30_000), 5000), &[11_000]),
         ("a read takes longer than the timeout", |c| c.read_time = Some(1200), &[11_000]),
