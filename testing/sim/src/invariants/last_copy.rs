@@ -10,6 +10,10 @@ pub(crate) fn wiped(world: &mut World, node: NodeId, source: Option<NodeId>) {
     let configured = world.removes_diverged(node);
     match source {
         _ if asked => world.excused(Invariant::LastCopy, "an operator has requested it"),
+        _ if configured && world.servers[node].disk.half_rewound => world.excused(
+            Invariant::LastCopy,
+            "an interrupted pg_rewind has left no usable data",
+        ),
         Some(source) if configured => rewound(world, node, source),
         _ => world.violate(
             Invariant::LastCopy,
