@@ -71,13 +71,16 @@ impl Rivals {
         let mut voters: Vec<MemberName> = others().map(|it| it.name.clone()).collect();
         voters.retain(|name| cluster.sync.has_standby(name));
         let quorum = cluster.sync.quorum as usize;
+        // Another agent can begin to seal while this leader is cut off, for example when its server with `synchronous_commit = off` stops.
+        let may_seal =
+            |it: &Member| it.data.seals || it.name != *state.name && it.data.release.is_some();
         let is_possible = voters.len() > quorum
             && cluster.sync.has_leader(state.name)
             && state.global.synchronous_mode != SynchronousMode::Off
             && state.global.standby_cluster.is_none()
             && !state.global.pause
             && !state.silence_timeout.is_zero()
-            && cluster.members.iter().all(|it| it.data.seals);
+            && cluster.members.iter().all(may_seal);
         is_possible.then(|| Rivals {
             members: others().map(address).collect(),
             voters,

@@ -137,10 +137,11 @@ type Change = fn(&mut Case);
 #[test]
 fn a_leader_without_members_and_store_doubts_after_the_timeout() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, &[u64]); 11] = [
+    let rows: [(&str, Change, &[u64]); 12] = [
         ("three members", |_| {}, &[11_000]),
         ("two members", two_members, &[11_000]),
         ("quorum mode", quorum, &[11_000]),
+        ("an agent does not seal yet", |c| { let it = &mut c.world.cluster.members[2].data; (it.seals, it.release) = (false, Some("0.8.0".into())) }, &[11_000]),
         ("a longer timeout", |c| c.world.global.primary_silence_timeout *= 3, &[13_000]),
         ("the voters return", |c| c.fault_until = 14_200, &[11_000, 14_500]),
         ("the first ttl ends", |c| (c.promoted_at, c.world.global.ttl) = (Some(10), at(15_000).0), &[15_000]),
