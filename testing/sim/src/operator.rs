@@ -143,7 +143,9 @@ impl World {
             .filter(|it| it.valid);
         let has_lost = own.valid
             && disks.any(|other| {
-                self.history.timeline(other.branch) == flushed.timeline
+                // A disk can return to a time before a promotion that its member had not published.
+                let timeline = self.history.timeline(other.branch);
+                (timeline == flushed.timeline || timeline > flushed.timeline && own.is_reverted)
                     && !(self.history).contains(
                         own.branch,
                         own.flushed,
