@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use primacy_client::long_operation::{RequiredLeader, review_edit};
+use primacy_client::operations::config::WRITE_ATTEMPTS;
 use primacy_client::secrets::unmasked_map;
 use primacy_config::problems::of_edit;
 use primacy_config::scalar::{patch, same};
@@ -23,14 +24,28 @@ use crate::request::Request;
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Merges the body into the stored configuration.
+    /// Merges the body into the stored configuration. The agents write records of their own into that key, for example about a linked
+    /// cluster, so a concurrent write must not fail the request.
     pub(super) async fn patch_config(&self, changes: Map<String, Value>) -> Result<Answer, Answer> {
+        for _ in 0..WRITE_ATTEMPTS {
+            if let Some(config) = self.patch_once(&changes).await? {
+                return Ok(Answer::json(200, config));
+            }
+        }
+        Err(Answer::Page(ErrorPage::Conflict))
+    }
+
+    /// Returns the resulting configuration, or `None` if another write came first.
+    async fn patch_once(
+        &self,
+        changes: &Map<String, Value>,
+    ) -> Result<Option<Map<String, Value>>, Answer> {
         let cluster = self.read_cluster().await?;
         let Some(stored) = &cluster.config else {
             return Err(Answer::Page(ErrorPage::Unavailable));
         };
-        self.refuse_unusable(&changes)?;
-        let changes = unmasked(&stored.value, &changes)?;
+        self.refuse_unusable(changes)?;
+        let changes = unmasked(&stored.value, changes)?;
         let mut config = stored.value.clone();
         if patch(&mut config, &changes) {
             self.guard_pause(&cluster, &mut config).await?;
@@ -42,7 +57,7 @@ impl Api {
                 .await
             {
                 Ok(Outcome::Done(version)) => self.wait_until_read(version).await,
-                Ok(Outcome::ConditionFailed) => return Err(Answer::Page(ErrorPage::Conflict)),
+                Ok(Outcome::ConditionFailed) => return Ok(None),
                 Err(error) if error.is_too_large() => return Err(too_large(&error)),
                 Err(error) => {
                     return Err(Answer::Dropped(format!(
@@ -53,7 +68,7 @@ impl Api {
         } else {
             self.send(Request::WakeUp).await?;
         }
-        Ok(Answer::json(200, config))
+        Ok(Some(config))
     }
 
     /// Replaces the stored configuration.

@@ -1,14 +1,18 @@
 //! Changes the cluster's configuration.
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use primacy_config::{Map, problems};
 use primacy_dcs::StoreError;
 use primacy_model::api::{CheckBody, TrialResults};
-use primacy_model::{Cluster, Problem, Version, chain};
+use primacy_model::link::{OTHERS_KEY, OWN_KEY};
+use primacy_model::{Cluster, DynamicConfig, Problem, Version, chain};
 
 use super::{Outcome, Status, config, pause};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use crate::{Error, Remote, Target};
+
+const CONCURRENT_CHANGES: &str = "Config modification aborted due to concurrent changes";
 
 /// Returns the warnings about an edit, or fails if the edit is invalid.
 pub async fn review(
@@ -34,24 +38,65 @@ pub async fn review(
     Ok(warnings)
 }
 
-/// Replaces the configuration if it still has this version.
-pub async fn store(remote: &Remote, target: &Target, edited: &Map, version: Version) -> Outcome {
-    // An operation may have begun while the operator edited or read.
-    let edited = async { permitted(remote, &remote.read(target).await?, edited).await };
-    let edited = match edited.await {
-        Ok(edited) => edited,
-        Err(failure) => return Outcome::new(Status::Refused, failure),
-    };
-    // A repetition could not tell its own first attempt from another client's change.
-    match config::replace_once(remote, target, &edited, version).await {
-        Ok(true) => Outcome::new(Status::Done, "Configuration changed"),
-        Ok(false) => Outcome::new(
-            Status::Refused,
-            "Config modification aborted due to concurrent changes",
-        ),
-        Err(error @ StoreError::Unknown { .. }) => Outcome::new(Status::Unknown, chain(&error)),
-        Err(error) => Outcome::new(Status::Refused, chain(&error)),
+/// Replaces the configuration, unless another client has changed it since it was read as `original`.
+pub async fn store(
+    remote: &Remote,
+    target: &Target,
+    original: &DynamicConfig,
+    edited: &Map,
+) -> Outcome {
+    for _ in 0..config::WRITE_ATTEMPTS {
+        let (edited, version) = match rebased(remote, target, original, edited).await {
+            Ok(write) => write,
+            Err(failure) => return Outcome::new(Status::Refused, failure),
+        };
+        // A repetition after an unknown outcome could not tell its own first attempt from another client's change.
+        match config::replace_once(remote, target, &edited, version).await {
+            Ok(true) => return Outcome::new(Status::Done, "Configuration changed"),
+            Ok(false) => {}
+            Err(error @ StoreError::Unknown { .. }) => {
+                return Outcome::new(Status::Unknown, chain(&error));
+            }
+            Err(error) => return Outcome::new(Status::Refused, chain(&error)),
+        }
     }
+    Outcome::new(Status::Refused, CONCURRENT_CHANGES)
+}
+
+/// Returns the configuration to store now, and the version that it replaces.
+async fn rebased(
+    remote: &Remote,
+    target: &Target,
+    original: &DynamicConfig,
+    edited: &Map,
+) -> Result<(Map, Version), Error> {
+    let cluster = remote.read(target).await?;
+    // An operation may have begun while the operator edited or read.
+    let edited = permitted(remote, &cluster, edited).await?;
+    let current = cluster.config.as_ref();
+    current
+        .and_then(|it| {
+            Some((
+                with_new_records(&original.value, &it.value, edited)?,
+                it.version,
+            ))
+        })
+        .ok_or_else(|| Error::refused(CONCURRENT_CHANGES))
+}
+
+/// Adds what the leader has recorded about linked clusters during an edit. Returns `None` if anything else has changed meanwhile.
+fn with_new_records(original: &Map, current: &Map, mut edited: Map) -> Option<Map> {
+    let keys = original.keys().chain(current.keys());
+    for key in keys
+        .unique()
+        .filter(|it| original.get(*it) != current.get(*it))
+    {
+        if ![OWN_KEY, OTHERS_KEY].contains(&key.as_str()) || edited.get(key) != original.get(key) {
+            return None;
+        }
+        edited.insert(key.clone(), current.get(key)?.clone());
+    }
+    Some(edited)
 }
 
 /// Returns the configuration to store, unless a long operation forbids the edit.

@@ -16,7 +16,7 @@ use primacy_client::observe::facts::examine;
 use primacy_client::operations::{self, Action, Operation, Outcome, Status};
 use primacy_client::secrets;
 use primacy_config::{Map, yaml};
-use primacy_model::{Cluster, Version};
+use primacy_model::{Cluster, DynamicConfig, Version};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -261,6 +261,7 @@ fn as_text(settings: Map) -> String {
 }
 
 struct Edit {
+    original: DynamicConfig,
     patch: Map,
     config: Map,
     difference: String,
@@ -305,6 +306,10 @@ async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
         &config,
     )
     .await;
+    let original = DynamicConfig {
+        value: stored.clone(),
+        version: Version(version),
+    };
     let stored = Value::Object(stored);
     let scrubbed = |mut text: String| {
         secrets::scrub(&mut text, "", &stored);
@@ -312,6 +317,7 @@ async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
     };
     let warnings = reviewed.map_err(|it| mistake(&scrubbed(it.to_string())))?;
     Ok(Edit {
+        original,
         patch,
         config,
         difference: crate::diff::unified(&before, &as_text(edited)),
@@ -344,7 +350,12 @@ async fn store(
 ) -> Reply<Redirect> {
     let watched = watch_for_change(&app, &address).await?;
     fields.require_confirmation(&app, &address)?;
-    let Edit { patch, config, .. } = prepare(&app, &watched, &fields).await?;
+    let Edit {
+        original,
+        patch,
+        config,
+        ..
+    } = prepare(&app, &watched, &fields).await?;
     let title = format!(
         "Change {}",
         settings::leaves("", &patch)
@@ -354,7 +365,7 @@ async fn store(
     );
     let (remote, target) = (watched.source.remote.clone(), target_of(&watched.id.name));
     jobs::start(app, &viewer, &watched, title, false, async move {
-        operations::settings::store(&remote, &target, &config, Version(fields.version)).await
+        operations::settings::store(&remote, &target, &original, &config).await
     });
     Ok(Redirect::to(&watched.id.url("settings")))
 }

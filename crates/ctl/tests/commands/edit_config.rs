@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use crate::world::World;
+use crate::world::{Outcome, World};
 
 const DIFF: &str = "\
 --- \n+++ \n@@ -2,7 +2,7 @@
@@ -292,9 +292,10 @@ async fn edit_config_in_an_editor() {
     );
 }
 
-#[tokio::test]
-async fn edit_config_loses_against_a_concurrent_change() {
+/// Runs an edit while another client stores `concurrent`. Returns the outcome, and the stored configuration.
+async fn edit_during(concurrent: &str) -> (Outcome, String) {
     let mut world = World::demo().await;
+    world.put("config", r#"{"ttl":30}"#).await;
     // Another client writes while the editor is open. The editor waits for a file that appears after that write.
     let (begun, go) = (
         world.directory.path().join("begun"),
@@ -310,14 +311,27 @@ async fn edit_config_loses_against_a_concurrent_change() {
         while !begun.exists() {
             tokio::task::yield_now().await;
         }
-        world.put("config", r#"{"ttl":99}"#).await;
+        world.put("config", concurrent).await;
         std::fs::write(&go, "").unwrap();
     };
     let (outcome, ()) = tokio::join!(world.run("edit-config -q --force", ""), other);
+    (outcome, world.get("config").await.unwrap())
+}
+
+#[tokio::test]
+async fn edit_config_loses_against_a_concurrent_change() {
+    let (outcome, stored) = edit_during(r#"{"ttl":99}"#).await;
     outcome.is(
         1,
         "",
         "Error: Config modification aborted due to concurrent changes\n",
     );
-    assert_eq!(world.get("config").await.unwrap(), r#"{"ttl":99}"#);
+    assert_eq!(stored, r#"{"ttl":99}"#);
+}
+
+#[tokio::test]
+async fn edit_config_keeps_what_the_leader_has_recorded_meanwhile() {
+    let (outcome, stored) = edit_during(r#"{"ttl":30,"x-primacy-sites":{}}"#).await;
+    outcome.is(0, "Configuration changed\n", "");
+    assert_eq!(stored, r#"{"ttl":41,"x-primacy-sites":{}}"#);
 }

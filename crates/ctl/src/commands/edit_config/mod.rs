@@ -83,7 +83,7 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
     if !context.confirmed("Apply these changes?").await? {
         return Ok(());
     }
-    match settings::store(&remote, &target, &edited.config, stored.version).await {
+    match settings::store(&remote, &target, stored, &edited.config).await {
         Outcome {
             status: Status::Done,
             text,
