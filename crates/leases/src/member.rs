@@ -106,7 +106,7 @@ impl<K: Keys> Leases<K> {
         Ok(())
     }
 
-    /// Records that the member key was deleted, so that the next publication writes it again.
+    /// Records that the member key may have been deleted or reverted, so that the next publication writes it again.
     pub async fn forget_member(&self) {
         if let Some((_, known)) = self.member.lock().await.as_mut() {
             *known = None;

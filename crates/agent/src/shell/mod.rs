@@ -575,15 +575,23 @@ impl Shell {
             Subject::Initialize => StoreKey::Initialize,
             Subject::Member(name) => {
                 if value.is_none() && name == self.configuration.effective().local.name {
-                    let leases = Arc::clone(&self.store.leases);
-                    tokio::spawn(async move { leases.forget_member().await });
+                    self.forget_member_key();
                 }
                 let data = value.map(|text| Box::new(MemberData::from_json(&text)));
                 StoreKey::Member(name.to_string(), data)
             }
-            Subject::Everything => StoreKey::Unknown,
+            Subject::Everything => {
+                // A recovered store may have an older version of the key.
+                self.forget_member_key();
+                StoreKey::Unknown
+            }
             _ => return None,
         };
         Some(Event::StoreChanged(key))
+    }
+
+    fn forget_member_key(&self) {
+        let leases = Arc::clone(&self.store.leases);
+        tokio::spawn(async move { leases.forget_member().await });
     }
 }

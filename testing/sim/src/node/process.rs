@@ -318,9 +318,11 @@ impl World {
                 if !matches!(key, StoreKey::Member(..)) {
                     agent.leases.keys().mirror.take();
                 }
-                if let StoreKey::Member(name, None) = &key
-                    && World::node_of(name) == Some(node)
-                {
+                let may_concern_own_key = match &key {
+                    StoreKey::Member(name, None) => World::node_of(name) == Some(node),
+                    key => *key == StoreKey::Unknown,
+                };
+                if may_concern_own_key {
                     world.spawn(task, async |leases| {
                         leases.forget_member().await;
                         None
