@@ -184,6 +184,17 @@ fn follow_upstream_is_set_again_after_a_failed_change() {
 }
 
 #[test]
+fn a_step_that_keeps_failing_does_not_let_the_member_key_expire() {
+    let mut driver = Driver::starting(World::of("pg2"));
+    driver.fails = |step| matches!(step, Step::Local(LocalStep::Follow(_)));
+    let publishes = |action: &Action| matches!(action, Action::PublishMember(_));
+    for _ in 0..3 {
+        assert!(driver.pass_time(Duration::from_secs(12), publishes));
+    }
+    assert_eq!(driver.machine.memory().follow.configured, None);
+}
+
+#[test]
 fn follow_resume_replay_after_a_pause() {
     let world = World::of("pg2").with(|w| w.wal().replay_paused = true);
     assert_eq!(

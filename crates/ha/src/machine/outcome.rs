@@ -47,6 +47,10 @@ impl Machine {
                 )
             ) {
                 self.retry_later(now);
+                // The pass does not reach its end, and the step may fail for longer than the member key lasts.
+                if matches!(step, Step::Local(_)) && self.view.is_some() {
+                    self.publish_member(now, actions);
+                }
             }
         }
         let done = outcome == StepOutcome::Done;

@@ -158,7 +158,11 @@ impl Server {
         let file = config_file.clone();
         let written = self
             .disk("reading the configuration file", deadline, move || {
-                let content = std::fs::read(&file).map_err(Error::file("read", file))?;
+                let content = match std::fs::read(&file) {
+                    // A failure would keep the pass from reaching the repair of that file.
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+                    content => content.map_err(Error::file("read", file))?,
+                };
                 let text = String::from_utf8_lossy(&content);
                 Ok(parse_recovery_section(&text).unwrap_or_default())
             })

@@ -120,6 +120,13 @@ server_test!(following, a_base_backup_streams_and_changes_its_source, {
     );
     server.apply_follow_reload(&target, soon()).await.unwrap();
 
+    std::fs::remove_file(&file).unwrap();
+    let change = server.compare_follow(&target, soon()).await.unwrap();
+    assert_eq!(change, FollowChange::NoChange);
+    let repaired = server.repair_files(vec![file.clone()], soon()).await;
+    repaired.unwrap();
+    assert!(file.exists());
+
     std::fs::write(&pgpass, "").unwrap();
     let change = standby
         .server
