@@ -1,7 +1,7 @@
 //! The network implementation for openraft.
 //!
 //! An append is abandoned after one heartbeat interval, and openraft repeats it. Large entries, a slow disk, or a busy host can make each
-//! attempt take longer, although the member stores the entries. So the next attempt first asks whether the member has them.
+//! attempt take longer, although the member stores the entries. So the next attempt first asks whether the member has them, or can take them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,15 +145,19 @@ impl RaftNetworkV2<Group> for PeerClient {
             && rpc.entries.iter().any(|entry| entry.log_id == sent)
         {
             // An empty append succeeds only if the member has `prev_log_id` and all entries before it.
-            let question = AppendRequest {
+            let question = |prev_log_id| AppendRequest {
                 vote: rpc.vote,
-                prev_log_id: Some(sent),
+                prev_log_id,
                 entries: Vec::new(),
                 leader_commit: rpc.leader_commit,
             };
-            match self.append(question, &option).await? {
+            match self.append(question(Some(sent)), &option).await? {
                 Err(AppendError::Conflict { .. }) => {}
                 result => return Ok(result),
+            }
+            // The lost response may have been a conflict, which the same entries would meet again, and again too late.
+            if let Err(refusal) = self.append(question(rpc.prev_log_id), &option).await? {
+                return Ok(Err(refusal));
             }
         }
         self.unconfirmed = Some(last);
