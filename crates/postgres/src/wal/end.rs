@@ -79,7 +79,9 @@ impl Server {
             return Ok(None);
         };
         let (size, timeline) = (self.segment_size(deadline).await?, start.timeline);
-        let start = checkpoint.max(Lsn(start.lsn.0.saturating_sub(COMMIT_SEARCH_BYTES)));
+        let earlier = start.lsn.0.saturating_sub(COMMIT_SEARCH_BYTES);
+        // After a switch, the rest of a segment has only zeros, in which `pg_waldump` cannot start.
+        let start = checkpoint.max(Lsn(earlier - earlier % size));
         let limit = end_of_files(&self.wal_files(deadline).await?, timeline, start, size);
         let mut end = (start == checkpoint).then_some(checkpoint);
         let note = |line: &str| {

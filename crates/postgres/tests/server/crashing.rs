@@ -1,10 +1,32 @@
-//! A shutdown that meets the recovery from a crashed backend.
+//! Stops of a server that has crashed.
 
 mod full {
     use primacy_postgres::{StopMode, StopPolicy, StopRequest};
     use tokio::time::{Duration, sleep, timeout_at};
 
     use crate::scratch::{Scratch, soon};
+
+    crate::server_test!(
+        crashing::full,
+        the_last_commit_is_found_after_files_that_ended_early,
+        {
+            let scratch = Scratch::new();
+            let node = scratch.primary("one").await;
+            node.sql("CREATE TABLE notes (note text)");
+            for _ in 0..3 {
+                node.sql("INSERT INTO notes VALUES ('quiet')");
+                node.sql("SELECT pg_switch_wal()");
+            }
+            node.sql("INSERT INTO notes SELECT repeat('x', 1000) FROM generate_series(1, 9000)");
+            let position = || node.sql("SELECT pg_current_wal_insert_lsn() - '0/0'");
+            let before: u64 = position().parse().unwrap();
+            node.sql("INSERT INTO notes VALUES ('last')");
+            let after: u64 = position().parse().unwrap();
+            node.stop(StopMode::Immediate).await;
+            let end = node.server.end_of_commits(soon()).await.unwrap().unwrap();
+            assert!((before + 1..=after).contains(&end.0), "{end}");
+        }
+    );
 
     crate::server_test!(
         crashing::full,
