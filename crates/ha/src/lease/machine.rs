@@ -10,7 +10,7 @@ use super::state::Lease;
 use crate::bootstrap::state::BootstrapPhase;
 use crate::decision::{DemotionMode, Job, LogLevel, Reason, Step};
 use crate::leader::state::Demotion;
-use crate::machine::{Action, FenceOrder, Machine, Pass, RENEWAL_RETRY, RenewalResult, StoreKey};
+use crate::machine::{Action, FenceOrder, Machine, Pass, RENEWAL_RETRY, RenewalResult};
 use crate::rules::Rule;
 use crate::time::Moment;
 
@@ -207,12 +207,11 @@ impl Machine {
     /// Sets the fence to the lease's deadline. After the lease is lost, the last deadline stays until the server is known to accept no
     /// writes. An agent that cannot stop the server must not disarm the fence.
     pub(crate) fn set_fence(&mut self, now: Moment, actions: &mut Vec<Action>) {
-        let is_paused =
-            self.global.pause && !self.is_being_promoted() && !self.is_publishing_pause();
         let wanted = match self.lease {
             // A pause that the store has not confirmed may be stale, so it does not cancel the previous agent's deadline.
-            _ if is_paused => (self.memory.store_seen || self.heartbeat.fence.is_some())
-                .then_some(FenceOrder::Disarm),
+            _ if self.global.pause && !self.is_being_promoted() => (self.memory.store_seen
+                || self.heartbeat.fence.is_some())
+            .then_some(FenceOrder::Disarm),
             // The fence stays armed while a primary starts, so that the server is covered even if the agent dies.
             _ if !self.server.process.is_alive() && !self.restarts_primary() => {
                 self.heartbeat.fence.map(|_| FenceOrder::Disarm)
@@ -227,34 +226,6 @@ impl Machine {
         if let Some(order) = wanted.filter(|_| wanted != self.heartbeat.fence) {
             self.heartbeat.fence = wanted;
             actions.push(Action::SetFence(order));
-        }
-    }
-
-    /// Returns whether this leader's member key still tells the standbys that its fence is armed. If the agent died now without a fence,
-    /// they would replace the running primary after maintenance mode. A failure of the store ends this state, because the fence must
-    /// not kill the server of a working agent in maintenance mode.
-    fn is_publishing_pause(&self) -> bool {
-        let own = (self.view.as_ref()).and_then(|view| view.member(&self.local.name));
-        let is_renewed = matches!(
-            self.lease,
-            Lease::Held {
-                failing_since: None,
-                ..
-            }
-        );
-        is_renewed
-            && matches!(self.heartbeat.fence, Some(FenceOrder::Until(_)))
-            && self.memory.shutdown.is_none()
-            && own.is_some_and(|it| !it.data.pause)
-    }
-
-    /// Takes the member's own `pause` from the watch. `pause --wait` returns on the same change, and a script may then kill the agent.
-    pub(crate) fn note_published_pause(&mut self, key: &StoreKey) {
-        if let (StoreKey::Member(name, Some(data)), Some(view)) = (key, &mut self.view)
-            && self.local.name == *name.as_str()
-            && let Some(own) = (view.members.iter_mut()).find(|it| it.name == self.local.name)
-        {
-            own.data.pause = data.pause;
         }
     }
 

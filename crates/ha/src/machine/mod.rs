@@ -394,7 +394,6 @@ impl Machine {
             Event::StoreChanged(key) => {
                 self.read.leader_changed |= matches!(key, StoreKey::Leader(_));
                 self.passes.rerun_requested |= self.concerns_me(&key);
-                self.note_published_pause(&key);
             }
             Event::Configured(local) => {
                 self.local = *local;

@@ -17,9 +17,6 @@ fn set_pause(driver: &mut Driver, pause: bool) {
     let config = driver.cluster.config.as_mut().expect("a configuration");
     config.value.insert("pause".into(), pause.into());
     config.version = Version(config.version.0 + 1);
-    for member in &mut driver.cluster.members {
-        member.data.pause = pause;
-    }
     let actions = driver.step(Event::StoreChanged(crate::StoreKey::Config));
     driver.finish(actions);
     driver.pass_time(CYCLE, |_| false);
@@ -58,30 +55,6 @@ fn a_pause_keeps_the_primary_without_a_store() {
     set_pause(&mut driver, true);
     driver.reachable = false;
     assert!(!driver.pass_time(3 * TTL, harms));
-}
-
-#[test]
-fn the_fence_stays_armed_until_the_pause_is_published_or_the_store_fails() {
-    let disarms = |action: &Action| matches!(action, Action::SetFence(FenceOrder::Disarm));
-    let pausing = || {
-        let mut driver = Driver::leading();
-        let config = driver.cluster.config.as_mut().expect("a configuration");
-        config.value.insert("pause".into(), true.into());
-        config.version = Version(500);
-        assert!(!driver.pass_time(CYCLE, disarms));
-        assert!(driver.machine.global().pause);
-        driver
-    };
-    let mut driver = pausing();
-    let published = driver.machine.published.member.clone().map(Box::new);
-    let key = crate::StoreKey::Member("pg1".into(), published);
-    assert!(driver.step(Event::StoreChanged(key)).iter().any(disarms));
-
-    let mut driver = pausing();
-    driver.reachable = false;
-    assert!(driver.pass_time(CYCLE, disarms));
-
-    assert!(pausing().step(Event::Terminate).iter().any(disarms));
 }
 
 #[test]
