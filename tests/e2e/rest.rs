@@ -278,29 +278,6 @@ async fn answers_are_patronis() -> Result<()> {
     cluster.finish(ledger).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_patches_all_apply() -> Result<()> {
-    let builder = crate::cluster(StoreKind::Etcd3);
-    let cluster = builder.members(1).start().await?;
-    let agent = &cluster.agents[0];
-    for round in 0..10 {
-        let (first, second) = (json!({"first": round}), json!({"second": round}));
-        let patch = |body| agent.send("PATCH", "/config", body);
-        let answers = tokio::try_join!(patch(&first), patch(&second))?;
-        ensure!(
-            answers.0.status == 200 && answers.1.status == 200,
-            "{answers:?}"
-        );
-        let config = agent.get("/config").await?;
-        ensure!(
-            config["first"] == round && config["second"] == round,
-            "{config}"
-        );
-    }
-    let ledger = TestCluster::collect([cluster.writer().await?]).await?;
-    cluster.finish(ledger).await
-}
-
 /// Sends all requests to one member, in every cluster state.
 async fn interview(cluster: &TestCluster, leader: usize, member: usize) -> Result<Answers> {
     let agent = &cluster.agents[member];

@@ -365,7 +365,7 @@ async fn configuration_is_written_and_read() {
 
 /// Another client writes between the read and the write.
 #[tokio::test]
-async fn the_second_of_two_concurrent_requests_is_refused() {
+async fn a_concurrent_write_is_never_overwritten() {
     let (bench, mut reads) = Bench::gated(replica(), section()).await;
     let deadline = || Instant::now() + TEST_TIMEOUT;
     let store = &bench.store;
@@ -382,15 +382,20 @@ async fn the_second_of_two_concurrent_requests_is_refused() {
 
     write_config(30).await;
     let change = bench.ask("PATCH", "/config", Some(json!({"pause": true})));
-    let (answer, _) = tokio::join!(change, reads.then(write_config(31)));
-    assert_eq!(answer.0, 409);
+    let two_reads = async {
+        reads.then(write_config(31)).await;
+        reads.then(async {}).await;
+    };
+    let (answer, ()) = tokio::join!(change, two_reads);
+    assert_eq!(answer.0, 200);
     write_failover(1).await;
     let deletion = bench.ask("DELETE", "/switchover", None);
     let (answer, _) = tokio::join!(deletion, reads.then(write_failover(2)));
     assert_eq!(answer.0, 409);
 
     let cluster = store.read(deadline()).await.unwrap();
-    assert_eq!(cluster.config.unwrap().value, object(json!({"ttl": 31})));
+    let both = object(json!({"ttl": 31, "pause": true}));
+    assert_eq!(cluster.config.unwrap().value, both);
     assert!(cluster.failover.is_some());
 }
 
