@@ -18,6 +18,8 @@ pub(crate) struct Verifier {
     /// The earliest timer that is set. A pulse only postpones the next request, so it needs no new timer.
     wakes_at: Option<Instant>,
     is_reading: bool,
+    /// The timeout of the last view, which the doubt keeps while the store cannot be read.
+    pub(crate) silence_timeout: Duration,
 }
 
 impl World {
@@ -38,6 +40,9 @@ impl World {
             silence_timeout: machine.silence_timeout(wall),
             promised_until: machine.failsafe_until(),
         };
+        if state.view.is_some() {
+            agent.verifier.silence_timeout = state.silence_timeout;
+        }
         if agent.verifier.doubt.follow(&state, now) {
             self.verify(task);
         }

@@ -509,8 +509,8 @@ impl World {
             return;
         };
         let lease = leader.lease.and_then(|lease| self.store.leases.get(&lease));
-        let machine = self.machine(leader.value);
-        let timeout = machine.map(|it| it.silence_timeout(self.wall_of(leader.value)));
+        let agent = self.nodes[leader.value].agent.as_ref();
+        let timeout = agent.map(|it| it.verifier.silence_timeout);
         self.deposed = lease.map(|lease| Deposed {
             node: leader.value,
             at: self.now(),
