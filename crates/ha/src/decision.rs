@@ -3,7 +3,8 @@ use std::fmt;
 use std::time::Duration;
 
 use primacy_model::{
-    ConnUrl, Lsn, MemberName, SyncState, SystemIdentifier, Timeline, UpgradeRecord, Version,
+    ConnUrl, Lsn, MemberName, PrimaryTest, SyncState, SystemIdentifier, Timeline, UpgradeRecord,
+    Version,
 };
 
 use crate::rules::Rule;
@@ -42,7 +43,7 @@ pub enum Step {
     /// Ask these members for their status (name to API address), then decide again.
     AskPeers(BTreeMap<MemberName, String>),
     /// Ask these PostgreSQL servers whether they are primaries, then decide again.
-    AskServers(Vec<ConnUrl>),
+    AskServers(Vec<ConnUrl>, PrimaryTest),
     /// Ask these members how they see the leader, then decide again.
     AskPulses(BTreeMap<MemberName, String>),
     /// Ask these synchronous standbys to seal, then decide again.
@@ -169,7 +170,7 @@ impl Step {
     pub(crate) fn asks_members(&self) -> bool {
         matches!(
             self,
-            Step::AskPeers(_) | Step::AskServers(_) | Step::AskPulses(_) | Step::AskSeals { .. }
+            Step::AskPeers(_) | Step::AskServers(..) | Step::AskPulses(_) | Step::AskSeals { .. }
         )
     }
 }

@@ -10,7 +10,7 @@ impl fmt::Display for Step {
         match self {
             Step::Wait | Step::WaitUntil(_) => f.write_str("wait"),
             Step::AskPeers(_) => f.write_str("ask the members"),
-            Step::AskServers(_) => f.write_str("ask the last primary"),
+            Step::AskServers(..) => f.write_str("ask the last primary"),
             Step::AskPulses(_) => f.write_str("ask the members about the leader"),
             Step::AskSeals { .. } => f.write_str("ask the synchronous standbys to refuse WAL"),
             Step::Local(LocalStep::CopyWal { source, end }) => {

@@ -66,8 +66,8 @@ pub use salvage::{LostCommits, Promotion, SalvageLimits, Saved};
 pub use secret::Secret;
 pub use server::{
     ChangedFile, ControlData, ControlState, DataDirectory, FileChange, ForeignStart, Observation,
-    PostmasterIdentity, Process, Readiness, ReplicationSlot, SlotKind, StandbyConnection,
-    WalReceiver, WalSender, WalStatus, parse_server_version,
+    PostmasterIdentity, PrimaryTest, Process, Readiness, ReplicationSlot, SlotKind,
+    StandbyConnection, WalReceiver, WalSender, WalStatus, parse_server_version,
 };
 pub use slot::slot_name;
 pub use status::{ArchivedWal, FlushedWal, Status};

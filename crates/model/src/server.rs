@@ -155,6 +155,16 @@ pub enum Readiness {
     NoAnswer,
 }
 
+/// What another member's server must show to count as a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PrimaryTest {
+    /// It runs, and has not shown that it accepts no writes. A server that is busy, hangs, or refuses the login may still acknowledge
+    /// commits, as during a smart shutdown or after a crash recovery.
+    MayWrite,
+    /// It answers that it accepts writes.
+    Writes,
+}
+
 /// The answer to the status query.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct WalStatus {

@@ -62,11 +62,11 @@ impl Shell {
                     Event::PeersAnswered(answers.into_iter().collect())
                 });
             }
-            Action::AskServers(servers) => {
+            Action::AskServers(servers, test) => {
                 let local = self.postgres.server.clone();
                 self.report(async move {
                     let ask = async |it: ConnUrl| {
-                        let is_primary = local.finds_primary(&it.host, it.port).await;
+                        let is_primary = local.finds_primary(&it.host, it.port, test).await;
                         is_primary.then_some(it)
                     };
                     let answers = join_all(servers.into_iter().map(ask)).await;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use primacy_model::{ConnUrl, MemberData, MemberName, PostmasterIdentity, Role, Status};
+use primacy_model::{
+    ConnUrl, MemberData, MemberName, PostmasterIdentity, PrimaryTest, Role, Status,
+};
 use serde_json::{Map, Value};
 
 use super::journal_entry::JournalEntry;
@@ -65,7 +67,7 @@ pub enum Action {
         former_leader: Option<MemberName>,
     },
     /// Ask these PostgreSQL servers whether they are primaries; answer with [`Event::ServersAnswered`].
-    AskServers(Vec<ConnUrl>),
+    AskServers(Vec<ConnUrl>, PrimaryTest),
     /// Ask the members how they see the leader (`GET /pulse`); answer with [`Event::PulsesAnswered`].
     AskPulses {
         /// Name to API address.

@@ -358,9 +358,9 @@ impl Machine {
                     former_leader: former_leader.cloned(),
                 });
             }
-            Step::AskServers(servers) => {
+            Step::AskServers(servers, test) => {
                 self.pass = Pass::Asking;
-                actions.push(Action::AskServers(servers));
+                actions.push(Action::AskServers(servers, test));
             }
             Step::AskPulses(members) => {
                 self.pass = Pass::Asking;

@@ -72,6 +72,8 @@ pub struct RaceProgress {
     pub was_leader_managed: bool,
     /// The version of the leader's member key when this agent last saw it in maintenance mode.
     pub leader_version_in_pause: Option<Version>,
+    /// The version of the leader's member key when this agent first saw the present `/config`.
+    pub leader_version_at_config: Option<Version>,
     /// The last primary, if it answered as one when it was last asked. A leader and maintenance mode clear it.
     pub unmanaged_primary: Option<ConnUrl>,
     /// The last lock request had no response. It may still apply, after other members have led.

@@ -4,11 +4,12 @@
 //! neither does. So a standby that has not seen the leader outside maintenance mode asks that server itself. A server that cannot be
 //! reached delays nothing, because a failed host looks the same.
 
-use primacy_model::{Cluster, ConnUrl, Role};
+use primacy_model::{Cluster, ConnUrl, PrimaryTest, Role, Version};
 
 use super::state::RACE_INTERVAL;
 use crate::decision::{LogLevel, Step};
 use crate::follow;
+use crate::lease::state::FenceState;
 use crate::machine::Machine;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
@@ -16,14 +17,8 @@ use crate::situation::Situation;
 
 /// Returns what this member does instead of racing for the lock, or `None` if it may race.
 pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
-    let race = &s.memory.race;
-    // Maintenance mode may have begun and ended while this member could not read the store.
-    let version = |view: &Cluster| view.config.as_ref().map(|it| it.version);
-    let has_missed_change = s
-        .last_healthy
-        .is_some_and(|it| version(it) != version(cluster));
-    if race.was_leader_managed && !has_missed_change
-        || race.is_operator_candidate
+    let test = primary_test(s, cluster)?;
+    if s.memory.race.is_operator_candidate
         || s.global.pause
         || s.global.standby_cluster.is_some()
         || s.is_primary()
@@ -32,7 +27,7 @@ pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
     }
     let Some(primaries) = &s.answers.primaries else {
         let servers = last_primaries(s, cluster);
-        return (!servers.is_empty()).then_some(Step::AskServers(servers));
+        return (!servers.is_empty()).then_some(Step::AskServers(servers, test));
     };
     let ConnUrl { host, port, .. } = primaries.first()?;
     why.record_and_log(
@@ -47,6 +42,28 @@ pub(super) fn defer(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> 
         }
         step => step,
     })
+}
+
+/// Returns how to ask the last primary, or `None` if the end of its lease proves that it has stopped.
+fn primary_test(s: &Situation<'_>, cluster: &Cluster) -> Option<PrimaryTest> {
+    let race = &s.memory.race;
+    // Maintenance mode may have begun and ended while this member could not read the store.
+    let has_missed_change = s
+        .last_healthy
+        .is_some_and(|it| config_version(it) != config_version(cluster));
+    if !race.was_leader_managed || has_missed_change {
+        return Some(PrimaryTest::MayWrite);
+    }
+    // The last change may have ended a maintenance mode in which the leader's agent disarmed its fence, and died before it published
+    // that. An idle leader has such an old key too, so a frozen server must not prevent its failover.
+    let leader = s.last_healthy?.leader_member()?;
+    let claims_fence = leader.data.fence.as_deref() == FenceState::Armed.published_name();
+    (claims_fence && race.leader_version_at_config == Some(leader.version))
+        .then_some(PrimaryTest::Writes)
+}
+
+fn config_version(cluster: &Cluster) -> Option<Version> {
+    cluster.config.as_ref().map(|it| it.version)
 }
 
 /// Returns the addresses of the last leader that this agent has seen, and of the last one that has written `/status`. An agent that
@@ -76,6 +93,10 @@ impl Machine {
     pub(crate) fn note_management(&mut self, cluster: &Cluster) {
         let race = &mut self.memory.race;
         let leader = cluster.leader_member();
+        if self.view.as_ref().and_then(config_version) != config_version(cluster) {
+            let last = self.last_healthy.as_ref().and_then(Cluster::leader_member);
+            race.leader_version_at_config = last.map(|it| it.version);
+        }
         if self.global.pause {
             race.was_leader_managed = false;
             race.leader_version_in_pause = leader.map(|it| it.version);

@@ -127,7 +127,7 @@ impl Driver {
                     observation: Box::new(server),
                 }
             }
-            Action::AskServers(_) => Event::ServersAnswered(Vec::new()),
+            Action::AskServers(..) => Event::ServersAnswered(Vec::new()),
             Action::AskPeers { members, .. } => {
                 let answer = |name| self.peers.get(name).cloned().flatten();
                 let answers = members.keys().map(|name| (name.clone(), answer(name)));

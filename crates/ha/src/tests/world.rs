@@ -290,7 +290,7 @@ impl World {
             Step::Wait
                 | Step::WaitUntil(_)
                 | Step::AskPeers(_)
-                | Step::AskServers(_)
+                | Step::AskServers(..)
                 | Step::AskPulses(_)
                 | Step::AskSeals { .. }
         );

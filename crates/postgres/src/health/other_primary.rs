@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_model::PrimaryTest;
 use tokio::time::{Instant, timeout_at};
 
 use crate::health::probe::greet;
@@ -14,9 +15,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Server {
-    /// Returns whether PostgreSQL runs at this address, and has not shown that it accepts no writes. A server that is busy, hangs, or
-    /// refuses the login may still acknowledge commits, as during a smart shutdown or after a crash recovery.
-    pub async fn finds_primary(&self, host: &str, port: u16) -> bool {
+    /// Returns whether a primary runs at this address.
+    pub async fn finds_primary(&self, host: &str, port: u16, test: PrimaryTest) -> bool {
         let began = Instant::now();
         let (connected_by, deadline) = (began + HANDSHAKE_TIMEOUT, began + ANSWER_TIMEOUT);
         let connection = primacy_net::connect_at_once(host, port, connected_by);
@@ -33,6 +33,9 @@ impl Server {
             let mut client = WalsenderClient::connect(&server, credentials, deadline).await?;
             client.show("transaction_read_only", deadline).await
         };
-        !read_only.await.is_ok_and(|value| value == "on")
+        match read_only.await {
+            Ok(value) => value != "on",
+            Err(_) => test == PrimaryTest::MayWrite,
+        }
     }
 }

@@ -7,7 +7,7 @@ use primacy_ha::{
     Peers, StopReason,
 };
 use primacy_leases::Publication;
-use primacy_model::Tags;
+use primacy_model::{PrimaryTest, Tags};
 
 use super::{ASK_TIMEOUT, AgentTask, FENCE_ANSWER, REPOINTING, STOP_AFTER_PAUSE, SUPERVISOR};
 use crate::failsafe::Answered;
@@ -44,7 +44,7 @@ impl World {
                     world.step(task, Event::Observed { sent, observation });
                 });
             }
-            Action::AskServers(servers) => self.ask_servers(task, servers),
+            Action::AskServers(servers, test) => self.ask_servers(task, servers, test),
             Action::AskPulses { members } => self.ask_pulses(task, members.into_keys().collect()),
             Action::AskSeals { request, members } => {
                 self.ask_seals(task, &request, members.into_keys().collect());
@@ -315,8 +315,13 @@ impl World {
         })
     }
 
-    /// Models `Server::finds_primary`: a server that does not answer counts as a primary, and one that cannot be reached does not.
-    fn ask_servers(&mut self, task: AgentTask, mut servers: Vec<primacy_model::ConnUrl>) {
+    /// Models `Server::finds_primary`. A server that cannot be reached never counts as a primary.
+    fn ask_servers(
+        &mut self,
+        task: AgentTask,
+        mut servers: Vec<primacy_model::ConnUrl>,
+        test: PrimaryTest,
+    ) {
         self.agent_after(task, Duration::from_millis(500), move |world| {
             let mut unreached = Vec::new();
             servers.retain(|server| {
@@ -326,7 +331,11 @@ impl World {
                         return false;
                     }
                     let server = &world.servers[peer];
-                    server.running.is_some() && (server.is_primary() || !server.answers())
+                    server.running.is_some()
+                        && match server.answers() {
+                            true => server.is_primary(),
+                            false => test == PrimaryTest::MayWrite,
+                        }
                 })
             });
             if let Some(agent) = &mut world.nodes[task.node].agent {

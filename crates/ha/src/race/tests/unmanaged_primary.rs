@@ -1,8 +1,8 @@
-use primacy_model::{ConnUrl, FlushedWal, Timeline};
+use primacy_model::{ConnUrl, FlushedWal, PrimaryTest, Timeline};
 
 use crate::tests::driver::Driver;
 use crate::tests::world::{self, World};
-use crate::{Rule, Step, StoreStep};
+use crate::{Action, Rule, Step, StoreStep};
 
 const OLD: &str = "postgres://pg1:5432/postgres";
 
@@ -21,7 +21,10 @@ fn acquires(world: World) -> bool {
 #[test]
 fn race_unmanaged_primary_waits_only_while_that_server_answers() {
     let answered = |primaries| after_maintenance().with(|w| w.answers.primaries = Some(primaries));
-    assert_eq!(after_maintenance().step(), Step::AskServers(old_primary()));
+    assert_eq!(
+        after_maintenance().step(),
+        Step::AskServers(old_primary(), PrimaryTest::MayWrite)
+    );
     let step = answered(old_primary()).because(Rule::RaceUnmanagedPrimary);
     assert!(matches!(step, Step::WaitUntil(_)), "{step:?}");
     assert!(acquires(answered(Vec::new())));
@@ -40,7 +43,29 @@ fn race_unmanaged_primary_asks_after_a_change_of_the_configuration_that_it_has_m
         let config = w.cluster.config.as_mut().expect("a configuration");
         config.version.0 += 2;
     });
-    assert_eq!(world.step(), Step::AskServers(old_primary()));
+    assert_eq!(
+        world.step(),
+        Step::AskServers(old_primary(), PrimaryTest::MayWrite)
+    );
+}
+
+#[test]
+fn a_new_agent_trusts_the_fence_of_a_leader_only_after_its_key_has_changed() {
+    let asks = |fence: Option<&str>, has_published: bool| {
+        let cycle = std::time::Duration::from_secs(11);
+        let mut driver = Driver::starting(World::of("pg2"));
+        driver.cluster.members[0].data.fence = fence.map(str::to_owned);
+        driver.rest();
+        driver.cluster.members[0].version.0 += u64::from(has_published);
+        driver.pass_time(cycle, |_| false);
+        driver.cluster.leader = None;
+        driver.cluster.members.remove(0);
+        let question = Action::AskServers(old_primary(), PrimaryTest::Writes);
+        driver.pass_time(cycle, |it| *it == question)
+    };
+    assert!(asks(Some("armed"), false));
+    assert!(!asks(Some("armed"), true));
+    assert!(!asks(None, false));
 }
 
 #[test]
@@ -65,7 +90,10 @@ fn a_new_agent_finds_the_last_primary_in_the_status_key() {
             followers: Default::default(),
         });
     });
-    assert_eq!(world.step(), Step::AskServers(old_primary()));
+    assert_eq!(
+        world.step(),
+        Step::AskServers(old_primary(), PrimaryTest::MayWrite)
+    );
 }
 
 #[test]
