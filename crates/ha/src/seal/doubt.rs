@@ -52,6 +52,8 @@ pub struct Doubt {
     /// When the first requests were sent that have not moved the deadline into the future.
     unanswered_since: Option<Moment>,
     has_released: bool,
+    /// The leader is a primary, or is being promoted. Before that, it has nothing to release or to suspend.
+    accepts_writes: bool,
 }
 
 /// The members that can depose this leader, as it last read them.
@@ -99,7 +101,8 @@ impl Doubt {
 
     /// Applies the current state of this member. Returns whether [`Doubt::wake_at`] may have changed.
     pub fn follow(&mut self, state: &Leadership<'_>, now: Moment) -> bool {
-        let before = (self.rivals.clone(), self.deadline);
+        let before = (self.rivals.clone(), self.deadline, self.accepts_writes);
+        self.accepts_writes = state.role.accepts_writes();
         match state.view {
             view if !state.has_lease => {
                 // An agent that finds a primary does not know for how long it has led. A leader that returns is not new to its standbys.
@@ -127,7 +130,7 @@ impl Doubt {
             }
             self.extend(promised_until, now);
         }
-        before.0 != self.rivals || before.1 != self.deadline
+        before.0 != self.rivals || before.1 != self.deadline || before.2 != self.accepts_writes
     }
 
     /// Returns whether another member may lead by now.
@@ -223,7 +226,8 @@ impl Doubt {
 
     /// An agent that wakes after the deadline gives the store the usual time to respond.
     fn release_at(&self) -> Option<Moment> {
-        Some(self.deadline.max(self.unanswered_since? + self.margin()?))
+        let at = self.deadline.max(self.unanswered_since? + self.margin()?);
+        self.accepts_writes.then_some(at)
     }
 
     fn note(&mut self, member: MemberName, contact: Moment, now: Moment) {

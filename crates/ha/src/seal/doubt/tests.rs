@@ -27,6 +27,8 @@ struct Case {
     fault_until: u64,
     frozen: Range<u64>,
     promoted_at: Option<u64>,
+    /// Until then, the leader is a standby that holds the lock.
+    recovers_until: u64,
     /// The leader that `/sync` names before the promotion.
     predecessor: &'static str,
     promised_until: Option<u64>,
@@ -52,6 +54,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         fault_until: END,
         frozen: 0..0,
         promoted_at: None,
+        recovers_until: 0,
         predecessor: "pg3",
         promised_until: None,
         relies_until: END,
@@ -79,7 +82,11 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         };
         let state = Leadership {
             name: &me,
-            role: if leads { Role::Primary } else { Role::Replica },
+            role: if leads && millis >= case.recovers_until {
+                Role::Primary
+            } else {
+                Role::Replica
+            },
             has_lease: leads,
             view: (!is_faulty || case.read_time.is_some()).then_some(view),
             global: &case.world.global,
@@ -156,6 +163,11 @@ fn a_leader_without_members_and_store_doubts_after_the_timeout() {
         assert_eq!(outcome.checks, expected, "{situation}");
         assert_eq!(outcome.callbacks, expected, "{situation}");
     }
+}
+
+#[test]
+fn a_leader_that_is_cut_off_before_its_promotion_doubts_as_a_primary() {
+    assert_eq!(run(|c| c.recovers_until = 13_000).callbacks, [13_000]);
 }
 
 #[test]
