@@ -29,8 +29,6 @@ pub(crate) struct Callbacks {
     started: Option<CallbackEvent>,
     /// This agent has created the cluster.
     has_bootstrapped: bool,
-    /// This primary may have been deposed.
-    pub(crate) is_doubted: bool,
 }
 
 impl Callbacks {
@@ -66,7 +64,7 @@ impl Machine {
     fn note_causes(&mut self) {
         let (callbacks, role) = (&mut self.callbacks, self.memory.role);
         callbacks.was_demoted |= role == Role::Demoted;
-        callbacks.is_doubted &= role.accepts_writes();
+        self.memory.seal.is_doubted &= role.accepts_writes();
         let stops = |job: &Job| match job {
             Job::Stop { .. } | Job::CopyLogicalSlots { .. } => true,
             Job::Rewind { .. } | Job::CreateReplica { .. } => {
@@ -108,7 +106,7 @@ impl Machine {
         let callbacks = &self.callbacks;
         // Scripts release an address for the role `replica`, and not all of them know `demoted`.
         let role = match self.memory.role.for_callbacks() {
-            _ if callbacks.is_doubted => Role::Replica,
+            _ if self.memory.seal.is_doubted => Role::Replica,
             role => role,
         };
         if self.memory.state != State::Running
@@ -136,7 +134,6 @@ impl Machine {
         };
         self.callbacks = Callbacks {
             role: Some(role),
-            is_doubted: callbacks.is_doubted,
             ..Callbacks::default()
         };
         Some((event, role))

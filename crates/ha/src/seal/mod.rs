@@ -71,6 +71,8 @@ pub struct SealProgress {
     pub checked_at_start: bool,
     /// The end of this member's last lease as a primary that standbys could depose, and the silence that they would wait for.
     pub led: Option<(Moment, Duration)>,
+    /// This primary may have been deposed. Renewed contact clears it, and so does the demotion.
+    pub is_doubted: bool,
     /// The needless failover that this member publishes.
     pub false_alarm: Option<FalseAlarm>,
     /// What has happened since the agent started.

@@ -31,7 +31,7 @@ impl Machine {
         if !self.memory.role.accepts_writes() {
             return;
         }
-        self.callbacks.is_doubted = is_doubted;
+        self.memory.seal.is_doubted = is_doubted;
         // If this agent dies, only the fence ends the suspension.
         if let (true, Process::Running(postmaster), FenceState::Armed) =
             (is_doubted, self.server.process, self.memory.fence)
