@@ -546,7 +546,7 @@ rules! {
     }
 
     FollowPaused = "follow.paused" {
-        condition: "In a paused cluster, a primary without the leader lock continues to run.",
+        condition: "In a paused cluster, a primary without the leader lock continues to run, unless the agent has suspended it.",
         reason: "A pause leaves PostgreSQL as the operator set it up.",
         remedy: "Decide which primary to keep, and stop the other one before `primacy resume`.",
     }

@@ -19,6 +19,7 @@ use crate::decision::{DemotionMode, Job, Step};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
+use crate::seal::Doubt;
 use crate::situation::Situation;
 use crate::{failsafe, slots, upgrade};
 
@@ -134,6 +135,27 @@ pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
     );
     why.summary("demoting self because DCS is not accessible and I was a leader");
     Some(demote(s, DemotionMode::Offline))
+}
+
+/// Demotes a primary that was deposed before a pause began. It would stay suspended, and the next agent would resume it.
+pub(crate) fn deposed_before_pause(
+    s: &Situation<'_>,
+    cluster: &Cluster,
+    why: &mut Reasons,
+) -> Option<Step> {
+    if !s.global.pause
+        || !s.memory.seal.is_doubted
+        || !s.server.process.is_alive()
+        || !Doubt::has_successor(s.me(), cluster)
+    {
+        return None;
+    }
+    why.record(
+        Rule::FollowDemote,
+        "another member took over before maintenance mode began, while this primary was cut off",
+    );
+    why.summary("demoting self because i do not have the lock and i was a leader");
+    Some(demote(s, DemotionMode::ImmediateNoLock))
 }
 
 /// Aborts a promotion that continues without the lock, also in pause. The previous agent or this one may have requested it. Other members

@@ -58,6 +58,18 @@ fn a_pause_keeps_the_primary_without_a_store() {
 }
 
 #[test]
+fn a_primary_that_was_deposed_before_the_pause_is_stopped() {
+    let mut driver = Driver::leading();
+    driver.step(Event::Doubted(true));
+    driver.cluster.leader = Some(world::leader("pg2"));
+    let config = driver.cluster.config.as_mut().expect("a configuration");
+    config.value.insert("pause".into(), true.into());
+    config.version = Version(500);
+    let stops = |action: &Action| matches!(action, Action::StartJob(Job::Stop { .. }));
+    assert!(driver.pass_time(CYCLE, stops));
+}
+
+#[test]
 fn lease_lost_in_a_paused_cluster_stops_nothing() {
     let mut driver = paused(Driver::leading());
     driver.cluster.leader = Some(world::leader("pg2"));
