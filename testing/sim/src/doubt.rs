@@ -36,6 +36,7 @@ impl World {
             role: machine.memory().role,
             has_lease: machine.lease().is_held(now),
             view: machine.view().map(|(view, _)| view),
+            written_sync: machine.written_sync(),
             global: machine.global(),
             silence_timeout: machine.silence_timeout(wall),
             promised_until: machine.failsafe_until(),

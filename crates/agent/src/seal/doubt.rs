@@ -41,6 +41,7 @@ impl SharedDoubt {
             role: machine.memory().role,
             has_lease: machine.lease().is_held(now),
             view: machine.view().map(|(view, _)| view),
+            written_sync: machine.written_sync(),
             global: machine.global(),
             silence_timeout: machine.silence_timeout(Timestamp::now()),
             promised_until: machine.failsafe_until(),

@@ -148,6 +148,9 @@ impl Machine {
         match result {
             Ok(cluster) => {
                 self.memory.store_seen = true;
+                if self.read.sent_at >= self.passes.acting_since {
+                    self.read.written_sync = None;
+                }
                 self.remember_view(&cluster);
                 // In failsafe mode, the leader key may expire. The heartbeat creates it again.
                 let kept = cluster.is_unlocked()
@@ -445,6 +448,7 @@ impl Machine {
                 self.end_bridging(now, actions);
                 self.lease = Lease::None;
             }
+            StoreStep::WriteSync(ref sync) => self.read.written_sync = Some(sync.clone()),
             StoreStep::WriteUpgrade { ref record, .. } => self.begin_upgrade_write(record, now),
             StoreStep::CancelBootstrap => {
                 self.memory.bootstrapping = Some(BootstrapPhase::Failed);

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use primacy_model::{FailoverRequest, MemberData, MemberName, Role, State, Status, Timeline};
+use primacy_model::{
+    FailoverRequest, MemberData, MemberName, Role, State, Status, SyncState, Timeline,
+};
 
 use super::action::FenceOrder;
 use super::rate_limiter::RateLimiter;
@@ -47,6 +49,8 @@ pub(crate) struct StoreRead {
     pub(crate) is_cached: bool,
     /// The view contains a write of `/sync` that was not read back. It suffices only to change `synchronous_standby_names`.
     pub(crate) is_amended: bool,
+    /// The last write of `/sync`, until a read that began after it has succeeded.
+    pub(crate) written_sync: Option<SyncState>,
 }
 
 /// The timing of the HA loop, and what the current pass has collected.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::{GlobalConfig, SynchronousMode};
-use primacy_model::{Cluster, Member, MemberName, Role};
+use primacy_model::{Cluster, Member, MemberName, Role, SyncState};
 
 use super::Pulse;
 use crate::time::Moment;
@@ -30,6 +30,8 @@ pub struct Leadership<'a> {
     pub has_lease: bool,
     /// `None` after a read that failed.
     pub view: Option<&'a Cluster>,
+    /// What this member has written to `/sync` since it read the view. Its standbys may already act on that.
+    pub written_sync: Option<&'a SyncState>,
     pub global: &'a GlobalConfig,
     /// Minimum silence after which standbys take over.
     pub silence_timeout: Duration,
@@ -68,16 +70,18 @@ struct Rivals {
 
 impl Rivals {
     fn of(state: &Leadership<'_>, cluster: &Cluster) -> Option<Rivals> {
+        let written = state.written_sync.filter(|it| !it.standbys.is_empty());
+        let sync = written.unwrap_or(&cluster.sync);
         let others = || cluster.members.iter().filter(|it| it.name != *state.name);
         let address = |it: &Member| (it.name.clone(), it.data.api_url.clone());
         let mut voters: Vec<MemberName> = others().map(|it| it.name.clone()).collect();
-        voters.retain(|name| cluster.sync.has_standby(name));
-        let quorum = cluster.sync.quorum as usize;
+        voters.retain(|name| sync.has_standby(name));
+        let quorum = sync.quorum as usize;
         // Another agent can begin to seal while this leader is cut off, for example when its server with `synchronous_commit = off` stops.
         let may_seal =
             |it: &Member| it.data.seals || it.name != *state.name && it.data.release.is_some();
         let is_possible = voters.len() > quorum
-            && cluster.sync.has_leader(state.name)
+            && sync.has_leader(state.name)
             && state.global.synchronous_mode != SynchronousMode::Off
             && state.global.standby_cluster.is_none()
             && !state.global.pause

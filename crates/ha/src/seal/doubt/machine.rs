@@ -1,7 +1,7 @@
 //! Keeps clients away from a primary for as long as it doubts.
 
 use jiff::Timestamp;
-use primacy_model::{JournalKind, Process};
+use primacy_model::{JournalKind, Process, SyncState};
 
 use super::Doubt;
 use crate::decision::LogLevel;
@@ -10,6 +10,11 @@ use crate::machine::{Action, Machine};
 use crate::time::Moment;
 
 impl Machine {
+    /// Returns what this member has written to `/sync` since its last read, also if the outcome is unknown.
+    pub fn written_sync(&self) -> Option<&SyncState> {
+        self.read.written_sync.as_ref()
+    }
+
     /// Records that this primary may have been deposed, or that it still leads. A primary that was deposed stays in doubt until its
     /// demotion.
     pub(crate) fn note_doubt(

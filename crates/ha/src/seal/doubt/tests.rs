@@ -29,6 +29,7 @@ struct Case {
     promoted_at: Option<u64>,
     /// Until then, the leader is a standby that holds the lock.
     recovers_until: u64,
+    written_sync: Option<SyncState>,
     /// The leader that `/sync` names before the promotion.
     predecessor: &'static str,
     promised_until: Option<u64>,
@@ -55,6 +56,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         frozen: 0..0,
         promoted_at: None,
         recovers_until: 0,
+        written_sync: None,
         predecessor: "pg3",
         promised_until: None,
         relies_until: END,
@@ -89,6 +91,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
             },
             has_lease: leads,
             view: (!is_faulty || case.read_time.is_some()).then_some(view),
+            written_sync: case.written_sync.as_ref(),
             global: &case.world.global,
             silence_timeout: case.world.global.primary_silence_timeout,
             promised_until: (case.promised_until.map(at)).filter(|_| millis < case.relies_until),
@@ -144,11 +147,12 @@ type Change = fn(&mut Case);
 #[test]
 fn a_leader_without_members_and_store_doubts_after_the_timeout() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, &[u64]); 12] = [
+    let rows: [(&str, Change, &[u64]); 13] = [
         ("three members", |_| {}, &[11_000]),
         ("two members", two_members, &[11_000]),
         ("quorum mode", quorum, &[11_000]),
         ("an agent does not seal yet", |c| { let it = &mut c.world.cluster.members[2].data; (it.seals, it.release) = (false, Some("0.8.0".into())) }, &[11_000]),
+        ("the first standby is written, but not read", |c| { c.written_sync = Some(c.world.cluster.sync.clone()); c.world.cluster.sync.standbys.clear() }, &[11_000]),
         ("a longer timeout", |c| c.world.global.primary_silence_timeout *= 3, &[13_000]),
         ("the voters return", |c| c.fault_until = 14_200, &[11_000, 14_500]),
         ("the first ttl ends", |c| (c.promoted_at, c.world.global.ttl) = (Some(10), at(15_000).0), &[15_000]),
@@ -250,6 +254,7 @@ fn a_successor_in_sync_or_in_a_response_ends_no_doubt() {
             role: Role::Primary,
             has_lease: true,
             view: Some(&world.cluster),
+            written_sync: None,
             global: &world.global,
             silence_timeout: Duration::from_secs(1),
             promised_until: None,
