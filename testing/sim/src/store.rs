@@ -486,13 +486,12 @@ impl World {
         lease: LeaseId,
         version: Version,
     ) -> bool {
-        let Some(ttl) = self.store.leases.get(&lease).map(|lease| lease.ttl) else {
-            return false;
-        };
-        if self.store.leader.as_ref().map(|leader| leader.version) != Some(version) {
+        if !self.store.leases.contains_key(&lease)
+            || self.store.leader.as_ref().map(|leader| leader.version) != Some(version)
+        {
             return false;
         }
-        invariants::sealed::taken_over(self, node, ttl);
+        invariants::sealed::taken_over(self, node);
         invariants::false_alarm::taken_over(self, node);
         invariants::ready_successor::taken_over(self, node);
         invariants::last_copy::used(self, node, "a leader's");

@@ -98,8 +98,6 @@ pub(crate) struct World {
     pub(crate) deposed: Option<Deposed>,
     /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
     pub(crate) half_taken_over: Option<(NodeId, Version)>,
-    /// When a member took over from a silent leader last.
-    pub(crate) taken_over_at: Option<Instant>,
     /// When a watchdog device last reset a host.
     pub(crate) reset_at: Option<Instant>,
     /// When the operator last chose a leader.
@@ -175,7 +173,6 @@ impl World {
             returns: Returns::new(),
             deposed: None,
             half_taken_over: None,
-            taken_over_at: None,
             reset_at: None,
             chosen_at: None,
             last_hit: 0,

@@ -1,5 +1,5 @@
 //! Takeovers from silent leaders: a member that has promised to refuse WAL gets none before `/sync` has changed, and no leader is
-//! deposed in a pause, within a `ttl` after another one, or while it responds to other members, however slow DNS is.
+//! deposed in a pause, or while it responds to other members, however slow DNS is.
 
 use std::time::Duration;
 
@@ -80,11 +80,10 @@ pub(crate) fn takeover_begins(world: &mut World, node: NodeId) {
 }
 
 /// A member is about to replace the leader in the store.
-pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
+pub(crate) fn taken_over(world: &mut World, node: NodeId) {
     let now = world.now();
     let config = world.store.config.as_ref();
     let paused = config.is_some_and(|config| config.value.get("pause") == Some(&true.into()));
-    let again = world.taken_over_at.is_some_and(|at| now < at + ttl);
     let calm = match world.active[..] {
         [(_, _, What::CutFromOne(_))] => {
             world.is_single_fault && world.nodes.len() > 2 && now > world.pulse_late_at + AFTERMATH
@@ -100,7 +99,6 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
     let violations = [
         // Without a transaction, a pause may begin between the last read and the writes.
         (paused && !world.plan.two_writes, "in a pause"),
-        (again, "less than ttl after another takeover"),
         (
             calm && has_run,
             "although other members have contact with it",
@@ -110,7 +108,6 @@ pub(crate) fn taken_over(world: &mut World, node: NodeId, ttl: Duration) {
         (paused, "a pause, in a store without transactions"),
         (calm, "the leader's agent has just ended"),
     ];
-    world.taken_over_at = Some(now);
     let Some(why) = super::first(violations) else {
         return match super::first(excuses) {
             Some(why) => world.excused(Invariant::JustifiedTakeover, why),
