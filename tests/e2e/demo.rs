@@ -61,7 +61,6 @@ mod quick {
         for event in ["killed", "promoted self", "writes to", "all members stream"] {
             ensure!(events.contains(event), "no {event:?} in {text}");
         }
-        ensure!(!verdict.contains("first ttl"), "{text}");
         ensure!(verdict.contains(" 0 of the acknowledged"), "{text}");
         ensure!(
             verdict.ends_with("rejoined           all members stream"),

@@ -40,9 +40,7 @@ async fn start(builder: ClusterBuilder) -> Result<(TestCluster, usize)> {
         .postgresql("callbacks", json!({"on_role_change": callback}))
         .start()
         .await?;
-    // The standbys replace a leader only after it has led for `ttl`.
-    sleep(Duration::from_secs(ttl + 1)).await;
-    let leader = cluster.wait_healthy().await?;
+    let leader = cluster.wait_fast_failover().await?;
     Ok((cluster, leader))
 }
 

@@ -92,6 +92,25 @@ async fn host_lost_as_root() -> Result<()> {
     scenario.finish(new).await
 }
 
+/// The lease is so long that the second failure falls into the first `ttl` of the new leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_is_replaced_as_fast_as_any_other() -> Result<()> {
+    let builder = crate::cluster(StoreKind::Embedded).dynamic("ttl", json!(120));
+    let cluster = builder.start().await?;
+    let old = cluster.switch_over().await?;
+    let mut writers = vec![cluster.writer().await?];
+    writers.extend(cluster.direct_writers());
+    let scenario = Scenario {
+        cluster,
+        old,
+        writers,
+    };
+    let wake = scenario.freeze();
+    let new = scenario.wait_takeover().await;
+    wake();
+    scenario.finish(new?).await
+}
+
 mod quick {
     use super::*;
 

@@ -152,13 +152,6 @@ async fn run_scenario(setup: Setup, fault: Fault, args: &DemoArgs) -> anyhow::Re
     let demo = Demo::start(setup)?;
     demo.ready().await?;
     say(&demo.cluster.console());
-    if matches!(fault, Fault::KillNode) {
-        say(&format!(
-            "waiting until a fast failover is possible: the leader must have led for ttl ({} s) ...",
-            setup::TTL_SECONDS
-        ));
-        demo.wait_fast_failover().await?;
-    }
     say(&format!(
         "the cluster is complete and written to; {fault} ..."
     ));

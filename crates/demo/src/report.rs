@@ -6,7 +6,6 @@ use itertools::Itertools;
 use serde::{Serialize, Serializer};
 
 use crate::Fault;
-use crate::setup::TTL_SECONDS;
 use crate::timeline::TimelineEntry;
 
 /// The report of one fault. `--json` prints it serialized.
@@ -30,9 +29,6 @@ pub(crate) struct Report {
     /// Number of transactions with an unknown outcome.
     #[serde(skip)]
     pub(crate) unknown: u64,
-    /// The old leader had led for less than `ttl`.
-    #[serde(skip)]
-    pub(crate) is_in_first_ttl: bool,
     /// The error that made the scenario fail.
     #[serde(skip)]
     pub(crate) problem: Option<String>,
@@ -81,12 +77,6 @@ impl fmt::Display for Report {
         }
         if let Some(outage_ms) = self.outage_ms {
             writeln!(f, "  write outage       {outage_ms} ms")?;
-            if self.is_in_first_ttl && matches!(scenario, Fault::KillNode) {
-                writeln!(
-                    f,
-                    "  fast failover      not in a leader's first ttl ({TTL_SECONDS} s)"
-                )?;
-            }
         }
         writeln!(f, "  client errors      {}", self.errors)?;
         let unknown = match self.unknown {
@@ -130,7 +120,6 @@ mod tests {
                 milestone: Some("killed pg1".into()),
             }],
             unknown: 1,
-            is_in_first_ttl: false,
             problem: None,
         }
     }
@@ -173,19 +162,6 @@ mod tests {
         assert_eq!(report.events(true).lines().count(), 3);
         report.lost = Some(1);
         assert_eq!(report.events(false), report.events(true));
-    }
-
-    #[test]
-    fn the_outage_after_an_early_fault_is_explained() {
-        let early = Report {
-            is_in_first_ttl: true,
-            ..report()
-        };
-        assert!(
-            early
-                .to_string()
-                .contains("not in a leader's first ttl (5 s)")
-        );
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::events::DEMO;
 use crate::process::ProcessState;
 use crate::report::Report;
-use crate::setup::{Setup, TTL_SECONDS};
+use crate::setup::Setup;
 use crate::status::{self, MemberStatus};
 use crate::timeline::timeline;
 use crate::writer::{Writer, count_missing, streaming_standbys};
@@ -27,10 +27,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for crash recovery, pg_rewind, and possibly a new base backup.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(40);
-/// Time for which a new leader is replaced only after its lease has expired.
-const FIRST_TTL: Duration = Duration::from_secs(TTL_SECONDS);
-/// Time by which the standbys may see a new leader later than the demo: one `loop_wait`.
-const VIEW_MARGIN: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of transactions that the complete cluster must acknowledge before the first fault.
 const WARM_UP: u64 = 100;
@@ -45,7 +41,6 @@ pub(crate) struct Demo {
 pub(crate) struct InjectedFault {
     fault: Fault,
     old_leader: usize,
-    is_in_first_ttl: bool,
     at: Timestamp,
     instant: Instant,
     /// The number of errors that the writer had seen before.
@@ -97,23 +92,6 @@ impl Demo {
             .await
     }
 
-    fn has_led_for(&self, time: Duration) -> bool {
-        let statuses = self.statuses.borrow();
-        status::primary(&statuses).is_some_and(|it| statuses[it].role_since.elapsed() >= time)
-    }
-
-    /// Waits until the standbys may replace the leader before its lease expires.
-    pub(crate) async fn wait_fast_failover(&self) -> anyhow::Result<()> {
-        let settled = async {
-            while !self.has_led_for(FIRST_TTL + VIEW_MARGIN) {
-                sleep(POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
-        self.within(STARTUP_TIMEOUT, "no member has led for ttl", settled)
-            .await
-    }
-
     /// Returns true if one member is the primary and both others stream from it.
     async fn all_stream(&self) -> bool {
         let statuses = self.statuses.borrow().clone();
@@ -162,7 +140,6 @@ impl Demo {
         Ok(InjectedFault {
             fault,
             old_leader,
-            is_in_first_ttl: !self.has_led_for(FIRST_TTL),
             at,
             instant,
             errors,
@@ -251,7 +228,6 @@ impl Demo {
             rejoined: false,
             timeline: Vec::new(),
             unknown: tally.unknown,
-            is_in_first_ttl: injected.is_in_first_ttl,
             problem: None,
         };
         if let Some(leader) = new_leader {

@@ -25,7 +25,7 @@ const PROGRAMS: [&str; 6] = [
 ];
 
 /// The cluster's `ttl`.
-pub(crate) const TTL_SECONDS: u64 = 5;
+const TTL_SECONDS: u64 = 5;
 
 /// The paths and addresses of one member.
 #[derive(Clone, Debug)]

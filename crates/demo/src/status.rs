@@ -1,7 +1,7 @@
 //! Polls the members' REST APIs, as a load balancer would, and the states of their processes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use primacy_model::api::StatusDocument;
 use primacy_net::Method;
@@ -27,8 +27,6 @@ pub(crate) struct MemberStatus {
     pub(crate) postmaster: ProcessState,
     /// True if one of the last [`FALL`] requests to `OPTIONS /primary` succeeded.
     pub(crate) primary: bool,
-    /// When `primary` last changed.
-    pub(crate) role_since: Instant,
     /// The response to `GET /patroni`, if there was one.
     pub(crate) reported: Option<StatusDocument>,
 }
@@ -49,7 +47,6 @@ pub(crate) fn follow(cluster: &Arc<Cluster>) -> (watch::Receiver<Vec<MemberStatu
         agent: ProcessState::Alive,
         postmaster: ProcessState::Dead,
         primary: false,
-        role_since: Instant::now(),
         reported: None,
     };
     let members = cluster.members();
@@ -70,7 +67,6 @@ async fn follow_one(
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failures = FALL;
-    let mut role_since = Instant::now();
     loop {
         ticks.tick().await;
         let (check, document) = tokio::join!(
@@ -82,9 +78,6 @@ async fn follow_one(
             _ => failures.saturating_add(1),
         };
         let primary = failures < FALL;
-        if primary != sender.borrow()[member].primary {
-            role_since = Instant::now();
-        }
         let reported = document
             .ok()
             .and_then(|answer| StatusDocument::parse(&answer.body));
@@ -93,7 +86,6 @@ async fn follow_one(
             agent: cluster.agent_state(member),
             postmaster: cluster.postmaster_state(member),
             primary,
-            role_since,
             reported,
         };
         sender.send_if_modified(|all| {
@@ -155,7 +147,6 @@ mod tests {
             agent: ProcessState::Alive,
             postmaster: ProcessState::Alive,
             primary,
-            role_since: Instant::now(),
             reported: Some(StatusDocument::from_json(&document)),
         }
     }

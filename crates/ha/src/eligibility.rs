@@ -78,7 +78,6 @@ mod tests {
                 member.data.seals = true;
             }
             let since = NOW - Duration::from_secs(600);
-            w.memory.seal.leader_since = Some(("pg1".into(), since));
             w.memory.seal.silence = Some(Silence {
                 was_renewed: false,
                 leader: "pg1".into(),

@@ -90,8 +90,6 @@ pub struct MemberData {
     pub seals: bool,
     /// The primary of a synchronous cluster knows of commits that wait for no standby. Patroni ignores the field.
     pub has_asynchronous_writers: bool,
-    /// The member has been the primary on its timeline for `ttl`. Patroni ignores the field.
-    pub is_settled: bool,
     /// In synchronous mode: only an operator could repair the member after its WAL has diverged. Patroni ignores the field.
     pub lacks_repair: bool,
     /// The last needless failover that the member knows of. Patroni ignores the field.
@@ -326,7 +324,6 @@ impl MemberData {
         data.seals = map.shift_remove("seal").as_ref().and_then(Value::as_u64) == Some(1);
         data.has_asynchronous_writers =
             map.shift_remove("async_writers") == Some(Value::Bool(true));
-        data.is_settled = map.shift_remove("settled") == Some(Value::Bool(true));
         data.lacks_repair = map.shift_remove("repair") == Some(Value::Bool(false));
         data.false_alarm =
             FalseAlarm::from_json(&map.shift_remove("false_alarm").unwrap_or_default());
@@ -436,7 +433,6 @@ impl MemberData {
             "async_writers",
             self.has_asynchronous_writers.then_some(Value::Bool(true)),
         );
-        put("settled", self.is_settled.then_some(Value::Bool(true)));
         put("repair", self.lacks_repair.then_some(Value::Bool(false)));
         put("false_alarm", self.false_alarm.map(FalseAlarm::to_json));
         put("bridge", self.bridges.then(|| json!(1)));

@@ -42,10 +42,6 @@ pub(crate) async fn median_of(
 ) -> Result<f64> {
     let mut outages = Vec::new();
     for number in 0..times {
-        if matches!(fault, Fault::NodeKilled) {
-            // The standbys replace a leader only after it has led for `ttl`.
-            tokio::time::sleep(cluster.timing.ttl).await;
-        }
         let writer = writer(cluster, fault as usize * times + number).await?;
         let leader = cluster.leader().await?;
         match fault {

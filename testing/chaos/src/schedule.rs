@@ -167,7 +167,7 @@ pub(crate) fn pick<T: Copy>(dice: &mut impl RngExt, choices: &[T]) -> T {
 pub(crate) fn burst(dice: &mut impl RngExt, ttl: Duration) -> Vec<Fault> {
     let ttl_ms = ttl.as_secs() * 1000;
     let (short, medium, long) = ((500, 2000), (2000, ttl_ms), (ttl_ms, 2 * ttl_ms));
-    // Most bursts begin late, because only a leader that has led for `ttl` is replaced fast.
+    // Most bursts begin late, because a short lease applies only to a leader that has led for `ttl`.
     let settled = ttl + Duration::from_secs(2);
     let mut at = pick(dice, &[Duration::ZERO, settled, settled, settled]);
     let mut faults = Vec::new();

@@ -752,7 +752,7 @@ impl TestCluster {
         health::check(self).await
     }
 
-    /// Like [`Self::wait_healthy`], until the same member has led for `ttl`. Only then may the standbys depose it.
+    /// Like [`Self::wait_healthy`], until the same member has led for `ttl`. No agent is new then, and a short lease has begun.
     pub async fn wait_fast_failover(&self) -> Result<usize> {
         let seen = Cell::new((self.wait_healthy().await?, Instant::now()));
         let within = self.timing.recovery();

@@ -223,13 +223,6 @@ async fn a_deposed_primary_gets_no_request_as_root() -> Result<()> {
     let writer = RowWriter::start(router.port, "writer").await?;
     let idle = idle_session(&router).await?;
 
-    // The standbys replace only a leader that has led for `ttl`.
-    wait_until("a settled leader", SOON, async || {
-        let query = "SELECT (now() - pg_postmaster_start_time() > '35 s')::text";
-        ensure!(sql::text(router.port, query).await? == "true");
-        Ok(())
-    })
-    .await?;
     cluster.network()?.cut_off(old, None)?;
     let new = &cluster.agents[cluster.wait_new_leader(old).await?];
     let metric = format!("member_primary{{member=\"{}\"", new.name);

@@ -117,14 +117,11 @@ fn confirmed(found: &Verdict, previous: Option<&Verdict>) -> Option<Verdict> {
 /// Returns the parts of the cluster whose change may change the verdict.
 fn shape(status: &StatusSnapshot) -> impl PartialEq + use<> {
     status.view.as_ref().map(|cluster| {
-        let members = cluster.members.iter().map(|it| &it.data).map(|it| {
-            (
-                it.state,
-                it.replication_state,
-                it.is_settled,
-                it.problems.len(),
-            )
-        });
+        let members = cluster
+            .members
+            .iter()
+            .map(|it| &it.data)
+            .map(|it| (it.state, it.replication_state, it.problems.len()));
         (
             Vec::from_iter(members),
             cluster.sync.version,

@@ -230,16 +230,6 @@ impl Facts<'_> {
                 .any(|it| it.is(ProblemKind::StoreUnreachable) && **leader == *it.member)
     }
 
-    /// The standbys replace no leader in its first `ttl`.
-    fn is_leader_settled(&self) -> bool {
-        self.cluster
-            .leader_member()
-            .is_some_and(|it| it.data.is_settled)
-            || self.last_promotion().is_none_or(|at| {
-                self.now.duration_since(at).unsigned_abs() > self.global.ttl + self.global.loop_wait
-            })
-    }
-
     fn incident(&self) -> Option<Incident> {
         // A status has the problems of the agent's last round, and the trials may have found newer ones.
         let mut tested = self.members.values().flatten().flat_map(|it| &it.problems);
@@ -286,7 +276,7 @@ impl Facts<'_> {
         let backoff = global.primary_race_backoff.min(global.loop_wait);
         if (cluster.leader_name()).is_some_and(|it| self.may_have_promised(it, problems)) {
             global.ttl + backoff
-        } else if !needs_lease && self.is_fast() && self.is_leader_settled() {
+        } else if !needs_lease && self.is_fast() {
             SilenceTimeout::of(global, cluster, Timestamp::now()).effective
                 + Forecast::PROMOTION_TIME
         } else {

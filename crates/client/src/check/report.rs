@@ -25,8 +25,6 @@ pub struct Report {
     pub failover: Failover,
     /// A critical problem of the successor that does not prevent its promotion. Procedures choose no such member by themselves.
     pub drawback: Option<String>,
-    /// The leader is too new for a fast failover.
-    pub is_leader_new: bool,
     /// The store would lose its leader too. Its timeouts are unknown, so the forecast omits that time.
     pub needs_election: bool,
     /// Why `failover` is no verdict.
@@ -321,9 +319,7 @@ impl Report {
                 text += "It takes longer if the whole host is lost: the store must then elect a leader, \
                          which starts the lease again.\n";
             }
-            if self.is_leader_new {
-                text += "The leader is new. A failover is faster after its first ttl.\n";
-            } else if self.awaits_repair {
+            if self.awaits_repair {
                 text += "The standbys wait 5 s for a silent leader, because a replaced one would need `reinit`. With use_pg_rewind, they wait 1 s.\n";
             }
             text.extend(self.sites.iter().map(|it| escape::line(&it.text) + "\n"));

@@ -623,15 +623,12 @@ fn an_address_must_lead_to_its_member() {
 }
 
 #[test]
-fn a_new_leader_is_replaced_only_after_its_lease() {
-    let mut cluster = synchronous();
-    for (is_settled, seconds) in [(false, 30), (true, 2)] {
-        cluster.members[0].data.is_settled = is_settled;
-        let mut facts = facts(&cluster, [9, 9, 9]);
-        let started = facts.now - SignedDuration::from_secs(19);
-        member(&mut facts, "pg1").status.postmaster_start_time = Some(started.to_string());
-        assert_eq!(judge(&facts, None).failover, works("pg2", seconds, true));
-    }
+fn a_new_leader_is_replaced_as_fast_as_any_other() {
+    let cluster = synchronous();
+    let mut facts = facts(&cluster, [9, 9, 9]);
+    let started = facts.now - SignedDuration::from_secs(19);
+    member(&mut facts, "pg1").status.postmaster_start_time = Some(started.to_string());
+    assert_eq!(judge(&facts, None).failover, works("pg2", 2, true));
 }
 
 #[test]

@@ -57,7 +57,6 @@ fn judge_leader_loss(facts: &Facts<'_>, forecast: &Forecast, hidden: &[&MemberNa
     let time = replay.as_ref().map_or(usual, |it| it.prolong(usual));
     let successor = facts.successor_after_loss(forecast, &problems);
     Report {
-        is_leader_new: facts.is_fast() && !facts.is_leader_settled(),
         needs_election: facts.leader_hosts_store_leader(),
         awaits_repair: facts.is_fast()
             && primacy_ha::SilenceTimeout::awaits_repair(&facts.global, facts.cluster),

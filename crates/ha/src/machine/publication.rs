@@ -68,7 +68,6 @@ impl Machine {
             &self.server,
             self.job.as_ref(),
         );
-        data.is_settled = self.is_settled_leader(&data, now);
         data.may_have_diverged |= self.may_share_timeline_number();
         data.short_lease = self.accepts_short_lease();
         data.upgrade = self.upgrade_progress(now);

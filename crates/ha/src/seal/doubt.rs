@@ -47,8 +47,6 @@ pub struct Doubt {
     /// The last contact with each of them.
     contacts: BTreeMap<MemberName, Moment>,
     deadline: Moment,
-    /// The end of the first `ttl` after the promotion.
-    protected_until: Moment,
     /// When the last requests were sent.
     asked_at: Moment,
     /// When the first requests were sent that have not moved the deadline into the future.
@@ -108,15 +106,7 @@ impl Doubt {
         let before = (self.rivals.clone(), self.deadline, self.accepts_writes);
         self.accepts_writes = state.role.accepts_writes();
         match state.view {
-            view if !state.has_lease => {
-                // An agent that finds a primary does not know for how long it has led. A leader that returns is not new to its standbys.
-                let is_other =
-                    |it: &Cluster| !it.is_led_by(state.name) && !it.sync.has_leader(state.name);
-                if !state.role.accepts_writes() && view.is_some_and(is_other) {
-                    self.protected_until = now + state.global.ttl;
-                }
-                self.rivals = None;
-            }
+            _ if !state.has_lease => self.rivals = None,
             Some(view) if !Doubt::has_successor(state.name, view) => {
                 self.rivals = Rivals::of(state, view);
             }
@@ -127,7 +117,7 @@ impl Doubt {
                 .retain(|name, _| rivals.members.contains_key(name));
             // Promises count only while the leader relies on them: a member that has joined since has made none.
             let promised_until = state.promised_until.unwrap_or_default();
-            let latest = self.protected_until.max(now + rivals.timeout);
+            let latest = now + rivals.timeout;
             self.deadline = self.deadline.min(latest.max(promised_until));
             if before.0.is_none() {
                 self.extend(latest, now);

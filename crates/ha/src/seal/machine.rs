@@ -150,19 +150,6 @@ impl Machine {
         }
     }
 
-    /// Returns whether this member has been the primary for `ttl`. A standby whose agent has just started relies on that.
-    pub(crate) fn is_settled_leader(&self, data: &MemberData, now: Moment) -> bool {
-        let me = &self.local.name;
-        let Some(view) = self.view.as_ref().filter(|view| view.is_led_by(me)) else {
-            return false;
-        };
-        let published = view.member(me).map(|member| &member.data);
-        self.global.synchronous_mode != SynchronousMode::Off
-            && data.role == Some(Role::Primary)
-            && published.is_some_and(|published| published.timeline == data.timeline)
-            && self.memory.seal.has_led_for_ttl(view, self.global.ttl, now)
-    }
-
     /// Remembers the leader that this server streams from.
     pub(crate) fn note_followed_leader(&mut self) {
         let receiver = self

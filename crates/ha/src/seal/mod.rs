@@ -59,7 +59,7 @@ pub struct SealProgress {
     pub promise: Option<Seal>,
     /// The leader that this server has streamed from since it started.
     pub followed: Option<FollowedLeader>,
-    /// The current leader, and when this agent first saw it lead.
+    /// The current leader, and when this agent first saw it lead on its timeline.
     pub leader_since: Option<(MemberName, Moment)>,
     /// The last timeline that a leader has published.
     pub leader_timeline: Option<Timeline>,
@@ -187,13 +187,6 @@ pub struct TakeOver {
 }
 
 impl SealProgress {
-    /// Returns whether the leader has led for `ttl`, by its own account or by this member's.
-    pub(crate) fn has_led_for_ttl(&self, cluster: &Cluster, ttl: Duration, now: Moment) -> bool {
-        let seen = self.leader_since.as_ref();
-        seen.is_some_and(|(name, since)| cluster.is_led_by(name) && now.since(*since) >= ttl)
-            || cluster.leader_member().is_some_and(|it| it.data.is_settled)
-    }
-
     /// Returns the seal if `/sync` still has the version that it is for.
     pub(crate) fn current(&self, cluster: &Cluster) -> Option<&Seal> {
         let seal = self.promise.as_ref()?;

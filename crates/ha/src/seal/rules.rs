@@ -120,9 +120,8 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     let leader = cluster.leader_name()?;
     let promise = s.memory.failsafe.promise.as_ref();
     let unsupported = cluster.members.iter().find(|member| !member.data.seals);
-    // A candidate has checked this before its request. It may have seen the leader earlier than this member.
+    // The candidate knows whether the leader may rely on promises, also if this agent has just started.
     let is_requested = request(cluster).is_some_and(|it| s.memory.seal.requested == Some(it));
-    let is_new = !is_requested && !s.memory.seal.has_led_for_ttl(cluster, s.global.ttl, s.now);
     let reason = if s.local.takeover_method == TakeoverMethod::Unsupported {
         "this store cannot change several keys together"
     } else if s.global.primary_silence_timeout.is_zero() {
@@ -151,11 +150,6 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
         return Some(format!(
             "{} does not support faster failovers (another version, or synchronous_commit is off)",
             member.name
-        ));
-    } else if is_new {
-        return Some(format!(
-            "{leader} became the leader less than {} s ago",
-            s.global.ttl.as_secs()
         ));
     } else if !is_requested && failsafe::may_have_forgotten(s, cluster) {
         "this agent has just started, and the previous one may have promised not to take over"

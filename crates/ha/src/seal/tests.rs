@@ -29,7 +29,6 @@ fn silent(me: &str, millis: u64) -> World {
         for member in &mut w.cluster.members {
             member.data.seals = true;
         }
-        w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(3600)));
         w.memory.seal.silence = Some(Silence {
             was_renewed: false,
             leader: "pg1".into(),
@@ -168,7 +167,7 @@ fn seal_unconfirmed_while_members_disagree_or_do_not_respond() {
 #[test]
 fn seal_closed_where_seals_cannot_depose_the_leader() {
     type Change = fn(&mut World);
-    let changes: [(&str, Change); 10] = [
+    let changes: [(&str, Change); 9] = [
         (
             "a leader that would not ask this member in failsafe mode",
             |w| {
@@ -187,9 +186,6 @@ fn seal_closed_where_seals_cannot_depose_the_leader() {
         }),
         ("a store without transactions", |w| {
             w.local.takeover_method = TakeoverMethod::Unsupported;
-        }),
-        ("a new leader", |w| {
-            w.memory.seal.leader_since = Some(("pg1".into(), NOW - Duration::from_secs(29)));
         }),
         ("/sync of another leader", |w| {
             w.cluster.sync.leader = Some("pg3".into());
@@ -308,8 +304,6 @@ fn seal_follower_stops_its_stream_before_the_takeover() {
         });
     });
     assert_eq!(asked.step(), Step::Local(LocalStep::Seal(SYNC)));
-    let has_just_started = asked.with(|w| w.memory.seal.leader_since = Some(("pg1".into(), NOW)));
-    assert_eq!(has_just_started.step(), Step::Local(LocalStep::Seal(SYNC)));
     let follower = sealed("pg3", 700).with(pg3_is_asynchronous);
     assert!(matches!(
         follower.because(Rule::SealFollower),
@@ -405,8 +399,6 @@ fn seal_silence_after_a_restart_of_this_agent() {
     let restarted = silent("pg2", 1000)
         .with(confirmed_by("pg3", 600))
         .with(|w| {
-            w.memory.seal.leader_since = Some(("pg1".into(), NOW));
-            w.cluster.members[0].data.is_settled = true;
             w.memory.began = NOW;
             w.cluster.failsafe = [("pg2".into(), "http://pg2:8008/patroni".into())].into();
             w.memory.seal.silence.as_mut().unwrap().was_renewed = true;

@@ -190,7 +190,7 @@ async fn run(options: &Options, faults: &[&str], patroni: &[usize]) -> Result<()
         async || try_join_all(groups.iter().map(|group| group.wait_progress(CONNECTIONS))).await;
     for fault in faults {
         let leader = cluster.wait_healthy().await?;
-        // Failovers are fast only after the leader's first `ttl`. HAProxy needs time to mark a demoted member as down.
+        // Release 0.7.0 fails over fast only after the leader's first `ttl`. HAProxy needs time to mark a demoted member as down.
         let settled = Instant::now()
             + if *fault == "host lost" {
                 cluster.timing.ttl + Duration::from_secs(1)

@@ -20,7 +20,7 @@ const RAISED_OUTAGE_MAX: Duration = Duration::from_secs(7);
 /// Time for confirmations that were on their way when the host was lost.
 const IN_FLIGHT: Duration = Duration::from_millis(500);
 
-/// Time after a fault until streams have timed out, and a new leader has led for the longest `ttl`.
+/// Time after a fault until streams have timed out, and the longest `ttl` has passed.
 pub(crate) const SETTLING: Duration = Duration::from_secs(240);
 
 /// The manual says that each needless failover triples `primary_silence_timeout`, until this time passes without a silence.

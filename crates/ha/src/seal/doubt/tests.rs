@@ -30,8 +30,6 @@ struct Case {
     /// Until then, the leader is a standby that holds the lock.
     recovers_until: u64,
     written_sync: Option<SyncState>,
-    /// The leader that `/sync` names before the promotion.
-    predecessor: &'static str,
     promised_until: Option<u64>,
     /// When the store returns, so that the leader no longer relies on the promises.
     relies_until: u64,
@@ -57,7 +55,6 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
         promoted_at: None,
         recovers_until: 0,
         written_sync: None,
-        predecessor: "pg3",
         promised_until: None,
         relies_until: END,
     };
@@ -68,9 +65,7 @@ fn run(change: impl FnOnce(&mut Case)) -> Outcome {
     change(&mut case);
     let (me, unlocked) = (
         MemberName::from("pg1"),
-        World::unlocked("pg1")
-            .sync(case.predecessor, &["pg2"])
-            .cluster,
+        World::unlocked("pg1").sync("pg3", &["pg2"]).cluster,
     );
     let (mut doubt, mut outcome) = (Doubt::default(), Outcome::default());
     let mut read: Option<(u64, u64)> = None;
@@ -147,7 +142,7 @@ type Change = fn(&mut Case);
 #[test]
 fn a_leader_without_members_and_store_doubts_after_the_timeout() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, &[u64]); 13] = [
+    let rows: [(&str, Change, &[u64]); 12] = [
         ("three members", |_| {}, &[11_000]),
         ("two members", two_members, &[11_000]),
         ("quorum mode", quorum, &[11_000]),
@@ -155,8 +150,7 @@ fn a_leader_without_members_and_store_doubts_after_the_timeout() {
         ("the first standby is written, but not read", |c| { c.written_sync = Some(c.world.cluster.sync.clone()); c.world.cluster.sync.standbys.clear() }, &[11_000]),
         ("a longer timeout", |c| c.world.global.primary_silence_timeout *= 3, &[13_000]),
         ("the voters return", |c| c.fault_until = 14_200, &[11_000, 14_500]),
-        ("the first ttl ends", |c| (c.promoted_at, c.world.global.ttl) = (Some(10), at(15_000).0), &[15_000]),
-        ("the last leader has returned", |c| (c.promoted_at, c.predecessor) = (Some(1000), "pg1"), &[11_000]),
+        ("a new leader", |c| c.promoted_at = Some(9000), &[11_000]),
         ("the promises end", |c| c.promised_until = Some(16_000), &[16_000]),
         ("the promises are those of an earlier outage", |c| (c.promised_until, c.relies_until) = (Some(30_000), 5000), &[11_000]),
         ("a read takes longer than the timeout", |c| c.read_time = Some(1200), &[11_000]),
@@ -177,7 +171,7 @@ fn a_leader_that_is_cut_off_before_its_promotion_doubts_as_a_primary() {
 #[test]
 fn ordinary_disturbances_cause_no_doubt() {
     #[rustfmt::skip]
-    let rows: [(&str, Change, usize); 16] = [
+    let rows: [(&str, Change, usize); 15] = [
         ("nothing happens", |c| c.lost = &[], 0),
         ("the voter is lost, and the store with it", |c| c.lost = &["pg2"], 0),
         ("the other standby is lost", |c| c.lost = &["pg3"], 0),
@@ -192,7 +186,6 @@ fn ordinary_disturbances_cause_no_doubt() {
         ("the voter has no member key", |c| drop(c.world.cluster.members.remove(1)), 0),
         ("a member of Patroni", |c| c.world.cluster.members[2].data.seals = false, 0),
         ("the timeout is 0", |c| c.world.global.primary_silence_timeout = Duration::ZERO, 0),
-        ("the first ttl", |c| c.promoted_at = Some(1000), 0),
         ("failsafe promises", |c| c.promised_until = Some(30_000), 0),
     ];
     for (situation, change, requests) in rows {
