@@ -216,9 +216,7 @@ impl Facts<'_> {
 
     /// Returns whether the standbys would replace the leader before its lease has expired.
     fn is_fast(&self) -> bool {
-        self.has_fast_failover()
-            && self.agents_cooperate()
-            && self.cluster.switchover_wait().is_none()
+        self.has_fast_failover() && self.agents_cooperate()
     }
 
     /// Returns whether a failsafe promise holds, or the leader is about to ask for one. It outlasts an outage of the store by `ttl`.

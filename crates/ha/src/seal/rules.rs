@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, Lsn, MemberName, Process, TakeoverMethod, WalReceiver};
+use primacy_model::{
+    Cluster, FailoverRequest, Lsn, MemberName, Process, TakeoverMethod, WalReceiver,
+};
 
 use super::{Contact, FollowedLeader, Pulse, Seal, SealReport, SealRequest, takeover, two_writes};
 use crate::decision::{Job, LocalStep, Step, StoreStep, Upstream};
@@ -122,6 +124,10 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
     let unsupported = cluster.members.iter().find(|member| !member.data.seals);
     // The candidate knows whether the leader may rely on promises, also if this agent has just started.
     let is_requested = request(cluster).is_some_and(|it| s.memory.seal.requested == Some(it));
+    // A switchover whose leader is lost before the handover is dropped, so it need not delay the failover.
+    let names_successor = |it: &FailoverRequest| {
+        !switchover::lies_ahead(s, it) && (!it.is_switchover() || it.handed_over_at.is_some())
+    };
     let reason = if s.local.takeover_method == TakeoverMethod::Unsupported {
         "this store cannot change several keys together"
     } else if s.global.primary_silence_timeout.is_zero() {
@@ -132,11 +138,7 @@ fn why_fast_failover_is_off(s: &Situation<'_>, cluster: &Cluster) -> Option<Stri
         "the cluster is paused"
     } else if !cluster.sync.has_leader(leader) || cluster.sync.standbys.is_empty() {
         "there is no synchronous standby"
-    } else if cluster
-        .failover
-        .as_ref()
-        .is_some_and(|request| !switchover::lies_ahead(s, request))
-    {
+    } else if cluster.failover.as_ref().is_some_and(names_successor) {
         "an operator has requested a failover"
     } else if promise.is_some_and(|promise| s.now < promise.until) {
         "this member has promised in failsafe mode not to take over"

@@ -395,6 +395,21 @@ fn no_pass_tries_a_cached_view_while_the_leader_is_silent() {
 }
 
 #[test]
+fn seal_silence_ends_a_switchover_until_its_handover() {
+    let lost = || silent("pg2", 1000).with(confirmed_by("pg3", 600));
+    let switchover = || lost().failover(Some("pg1"), Some("pg3"));
+    assert_eq!(switchover().step(), Step::Local(LocalStep::Seal(SYNC)));
+    let handed_over =
+        switchover().with(|w| w.cluster.failover.as_mut().unwrap().handed_over_at = Some(Lsn(9)));
+    for world in [handed_over, lost().failover(None, Some("pg3"))] {
+        assert!(!matches!(
+            world.because(Rule::SealClosed),
+            Step::Local(LocalStep::Seal(_))
+        ));
+    }
+}
+
+#[test]
 fn seal_silence_after_a_restart_of_this_agent() {
     let restarted = silent("pg2", 1000)
         .with(confirmed_by("pg3", 600))
