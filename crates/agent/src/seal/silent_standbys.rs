@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use primacy_config::SynchronousMode;
 use primacy_ha::{Event, SilentStandby, StandbyWatch};
-use primacy_model::{Cluster, StandbyConnection, State};
+use primacy_model::{Cluster, StandbyConnection, State, WalStatus};
 use primacy_net::HttpClient;
 use primacy_postgres::Server;
 use tokio::sync::{Notify, mpsc, watch};
@@ -151,8 +151,10 @@ async fn end(server: &Server, connection: &StandbyConnection) -> Result<(), Stri
 /// Returns the cluster if this member is a primary that must watch its synchronous standbys.
 pub(crate) fn watched_cluster(status: &StatusSnapshot) -> Option<&Cluster> {
     let cluster = status.view(Instant::now())?;
+    let serves_until_stop = status.state == State::Stopping
+        && (status.observation.wal.as_ref()).is_some_and(WalStatus::is_primary);
     let is_needed = status.holds_lock(Instant::now())
-        && status.state == State::Running
+        && (status.state == State::Running || serves_until_stop)
         && status.global.synchronous_mode != SynchronousMode::Off
         && !status.global.standby_silence_timeout.is_zero()
         && StandbyWatch::is_needed(cluster, &status.observation);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_model::{Cluster, Member, Role};
+use primacy_model::{Cluster, Member, Role, WalStatus};
 
 use super::hang;
 use super::state::JobInFlight;
@@ -13,7 +13,7 @@ use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover::handover::{self, Handover};
-use crate::{follow, switchover};
+use crate::{follow, replication, switchover};
 
 /// Maximum time to wait for a standby that starts without the upstream that it should have. Most starts take a tenth of it.
 const WRONG_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,6 +38,20 @@ pub(crate) fn decide(
 
     if let Some(step) = handover::decide(s, cluster, why)? {
         return Ok(step);
+    }
+
+    // A primary still commits during the checkpoint and the drain of a switchover, and must not wait for a lost standby meanwhile.
+    if owner
+        && Handover::of(s, cluster).is_some()
+        && !job.no_backends
+        && s.wal().is_some_and(WalStatus::is_primary)
+        && s.sync_is_active(cluster)
+    {
+        let summary = why.summary.clone();
+        match replication::maintain(s, cluster, why) {
+            Some(step) => return Ok(step),
+            None => why.summary = summary,
+        }
     }
 
     if Handover::of(s, cluster).is_none()

@@ -225,12 +225,17 @@ pub(crate) fn decide(
     if job.final_wal.is_some() {
         return handover.pass_lock(s, cluster, job.final_wal, why);
     }
-    if job.is_withdrawn || own_request(s, cluster).is_some() {
-        return Ok(None);
-    }
+    let successor = &handover.successor;
+    let has_left_sync = s.sync_is_active(cluster) && !cluster.sync.has_standby(successor);
+    let reason = match own_request(s, cluster) {
+        _ if job.is_withdrawn => return Ok(None),
+        None => "the request was withdrawn".into(),
+        Some(_) if has_left_sync => format!("{successor} is no longer a synchronous standby"),
+        Some(_) => return Ok(None),
+    };
     why.record(
         Rule::SwitchoverWithdrawn,
-        "the request was withdrawn: PostgreSQL continues, unless it has received its stop signal",
+        format!("{reason}: PostgreSQL continues, unless it has received its stop signal"),
     );
     Ok(Some(Step::WithdrawStop))
 }

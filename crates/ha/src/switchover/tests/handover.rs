@@ -175,6 +175,31 @@ fn switchover_withdrawn_before_the_signal_ends_the_stop() {
 }
 
 #[test]
+fn switchover_withdrawn_if_its_successor_is_lost_before_the_signal() {
+    let job = Job::Stop {
+        mode: StopMode::Fast,
+        checkpoint: true,
+        timeout: None,
+        reason: StopReason::Demotion(DemotionMode::Graceful),
+    };
+    let memory = stopped(0, None, None).memory;
+    let world = World::of("pg1").sync("pg1", &["pg2"]);
+    let mut world = world.failover(Some("pg1"), None).job(job).with(|w| {
+        w.memory.demotion = memory.demotion.map(|it| Demotion {
+            stopped: false,
+            ..it
+        });
+        w.memory.handover = memory.handover.clone();
+        w.server.wal.as_mut().unwrap().senders.clear();
+    });
+    let Step::Store(StoreStep::WriteSync(sync)) = world.because(Rule::SyncRemove) else {
+        panic!("commits still wait for pg2")
+    };
+    world.cluster.sync = sync;
+    assert_eq!(world.because(Rule::SwitchoverWithdrawn), Step::WithdrawStop);
+}
+
+#[test]
 fn switchover_withdrawn_after_the_signal_is_requested_again() {
     for withdraw in WITHDRAWALS {
         let world = stopped(0, Some(END), Some(END.0)).with(withdraw);
