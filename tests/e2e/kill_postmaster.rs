@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use primacy_model::Lsn;
-use primacy_testkit::{StoreKind, TestCluster, sql, wait_until};
+use primacy_testkit::{Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::{Value, json};
 
 /// Either the agent starts the server again, or a replica takes over; writes go on, and nothing is lost.
@@ -20,6 +20,26 @@ async fn postmaster_killed() -> Result<()> {
 
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
+    cluster.finish(ledger).await
+}
+
+/// A plain `kill` begins a smart shutdown, which the open session would prolong for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_smart_shutdown_is_completed() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let writer = cluster.writer().await?;
+    let agent = &cluster.agents[cluster.leader().await?];
+    let _session = sql::connect(agent.postgres_port, "idle").await?;
+    let postmaster = agent.postmaster_pid().context("no postmaster")?;
+    processes::signal(postmaster, Signal::SIGTERM);
+    wait_until("its end", cluster.timing.failover(), async || {
+        ensure!(!processes::alive(postmaster));
+        Ok(())
+    })
+    .await?;
+    cluster.wait_healthy().await?;
+    writer.wait_progress(cluster.timing.failover()).await?;
+    let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
 }
 

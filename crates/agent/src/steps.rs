@@ -63,6 +63,7 @@ pub(crate) async fn perform(
                 .reconnect(context.retry_timeout, deadline)
                 .await,
         ),
+        LocalStep::HastenStop(server) => from_server(context.server.hasten_stop(server)),
         LocalStep::LeaveReadOnly => from_server(context.server.leave_read_only(deadline).await),
         LocalStep::RepairFiles(paths) => {
             from_server(context.server.repair_files(paths, deadline).await)

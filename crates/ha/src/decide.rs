@@ -13,8 +13,8 @@ use crate::rules::Rule;
 use crate::seal::{rules as seal, two_writes};
 use crate::server::data::{data_directory, system_identifier};
 use crate::server::{
-    changed_files, failed_start, foreign_start, hang, in_flight, process_absent, read_only,
-    starting,
+    changed_files, failed_start, foreign_start, foreign_stop, hang, in_flight, process_absent,
+    read_only, starting,
 };
 use crate::situation::{Situation, StoreView};
 use crate::{
@@ -128,6 +128,9 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
         return Ok(step);
     }
     if let Some(step) = bootstrap::unfinished(s, cluster, why) {
+        return Ok(step);
+    }
+    if let Some(step) = foreign_stop::decide(s, why) {
         return Ok(step);
     }
     if let Some(step) = foreign_start::decide(s, cluster, why) {

@@ -134,6 +134,8 @@ pub enum LocalStep {
     Reconnect,
     /// Make the next start of the stopped primary read-only, unless an agent performs it.
     LeaveReadOnly,
+    /// Turn a smart shutdown of this postmaster into a fast one.
+    HastenStop(primacy_model::PostmasterIdentity),
     /// Put back what the agent has written into these files.
     RepairFiles(Vec<std::path::PathBuf>),
     /// Resume a replay that PostgreSQL paused.

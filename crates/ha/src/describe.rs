@@ -72,6 +72,7 @@ impl fmt::Display for Step {
             }
             Step::Local(LocalStep::Follow(upstream)) => write!(f, "follow {upstream}"),
             Step::Local(LocalStep::Reconnect) => f.write_str("connect to the upstream again"),
+            Step::Local(LocalStep::HastenStop(_)) => f.write_str("request a fast shutdown"),
             Step::Local(LocalStep::LeaveReadOnly) => f.write_str("leave standby.signal"),
             Step::Local(LocalStep::RepairFiles(_)) => f.write_str("repair changed files"),
             Step::Local(LocalStep::ResumeReplay) => f.write_str("resume the replay"),

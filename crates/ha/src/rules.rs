@@ -720,6 +720,11 @@ rules! {
         reason: "Such a server ignores the agent's settings, so a primary would commit without its synchronous standbys.",
         remedy: "Disable the distribution's service for PostgreSQL. `primacy check` names it.",
     }
+    StartForeignStop = "start.foreign-stop" {
+        condition: "If another program has told PostgreSQL to stop, the agent turns that into a fast shutdown, except in a pause.",
+        reason: "A smart shutdown refuses all logins for as long as one session stays open.",
+        remedy: "To stop PostgreSQL for longer, run `primacy pause` first, and use a fast shutdown.",
+    }
     StartFailed = "start.failed" {
         condition: "If PostgreSQL does not start, a leader releases the lock, and the start is repeated after `loop_wait`.",
         reason: "Another member gets the opportunity to lead.",

@@ -15,6 +15,8 @@ pub struct Observation {
     pub system_identifier: Option<SystemIdentifier>,
     pub process: Process,
     pub foreign_start: Option<ForeignStart>,
+    /// The postmaster has received a request to shut down.
+    pub is_stopping: bool,
     /// The response to a connection attempt. Meaningful only if `process` is alive.
     pub readiness: Readiness,
     /// The answer to the status query, `None` when there was none.

@@ -321,6 +321,9 @@ impl Findings<'_> {
         if status.failures.was_stopped_externally() {
             self.report(ProblemKind::StoppedExternally, format!("PostgreSQL on {name} was stopped by another program, and the agent starts it again. Use `primacy restart` or `primacy pause`"));
         }
+        if status.observation.is_stopping && status.global.pause && status.job.is_none() {
+            self.report(ProblemKind::StoppedExternally, format!("PostgreSQL on {name} is shutting down, and refuses new sessions. If it waits for open sessions, run `pg_ctl stop -m fast` or `primacy resume`"));
+        }
         let probes: Vec<&str> = status
             .observation
             .probes

@@ -170,6 +170,9 @@ impl Machine {
             Step::Local(LocalStep::RepairFiles(_)) => {
                 self.memory.start.files_repaired_at = Some(now)
             }
+            Step::Local(LocalStep::HastenStop(server)) if done => {
+                self.memory.start.hastened = Some(server)
+            }
             Step::Local(LocalStep::LeaveReadOnly) => self.memory.start.left_read_only = true,
             Step::Local(LocalStep::Seal(version)) => {
                 if let Some(seal) = &mut self.memory.seal.promise {

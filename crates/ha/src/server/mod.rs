@@ -5,6 +5,7 @@ mod crash;
 pub(crate) mod data;
 pub(crate) mod final_wal;
 pub(crate) mod foreign_start;
+pub(crate) mod foreign_stop;
 pub(crate) mod hang;
 pub(crate) mod in_flight;
 pub(crate) mod read_only;

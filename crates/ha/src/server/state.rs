@@ -47,6 +47,8 @@ pub struct StartProgress {
     pub copied: bool,
     /// The agent is about to exit, and has tried to make the next start of its stopped primary read-only.
     pub left_read_only: bool,
+    /// The last postmaster whose shutdown the agent has turned into a fast one.
+    pub hastened: Option<primacy_model::PostmasterIdentity>,
     /// When the agent last tried to repair changed files.
     pub files_repaired_at: Option<Moment>,
 }

@@ -39,6 +39,7 @@ struct Files {
     major_version: Option<u32>,
     process: Process,
     foreign_start: Option<ForeignStart>,
+    is_stopping: bool,
     listens: Option<ListenAddresses>,
     recovery_signal: bool,
     archive_recovery: bool,
@@ -84,6 +85,7 @@ impl Server {
                 major_version: self.memory(|memory| memory.major),
                 process: self.last_process(),
                 foreign_start: None,
+                is_stopping: false,
                 listens: None,
                 recovery_signal: false,
                 archive_recovery: false,
@@ -111,6 +113,7 @@ impl Server {
             major_version: files.major_version,
             process: files.process,
             foreign_start: files.foreign_start,
+            is_stopping: files.is_stopping,
             recovery_signal: files.recovery_signal,
             backup_label: files.backup_label,
             unfinished_bootstrap: files.unfinished_bootstrap,
@@ -134,7 +137,10 @@ impl Server {
                 .observe_restore(files.archive_recovery, postmaster, deadline)
                 .await;
         }
-        if let Process::Running(_) = observation.process {
+        if observation.is_stopping {
+            // In a smart shutdown, the open session still answers, although no client can log in.
+            observation.readiness = Readiness::Rejecting;
+        } else if let Process::Running(_) = observation.process {
             match self
                 .wal_status(options, observation.major_version, deadline)
                 .await
@@ -271,6 +277,8 @@ fn read_files(settings: &Settings, last: Option<PostmasterIdentity>) -> Files {
             Ok(Process::Running(postmaster)) => foreign_start::find(settings, postmaster.pid),
             _ => None,
         },
+        is_stopping: matches!(process, Ok(Process::Running(_)))
+            && postmaster::is_stopping(data_dir),
         listens: process
             .as_ref()
             .ok()

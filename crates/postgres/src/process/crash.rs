@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::process::postmaster;
 use crate::sql::session;
 use crate::wal::pages::Segments;
-use crate::{ControlFile, Server, read_lossy};
+use crate::{ControlFile, Server};
 
 /// Time between two checks whether the server accepts connections. PostgreSQL logs each rejected one.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -101,9 +101,9 @@ impl Server {
 
     /// Returns whether the postmaster has received a request to shut down.
     async fn is_stopping(&self, deadline: Instant) -> bool {
-        let read = |data_dir: &Path| Ok(read_lossy(data_dir.join("postmaster.pid")));
-        let text = self.in_data_dir("reading postmaster.pid", deadline, read);
-        matches!(text.await, Ok(Ok(text)) if text.lines().nth(7).map(str::trim) == Some("stopping"))
+        let read = |data_dir: &Path| Ok(postmaster::is_stopping(data_dir));
+        let result = self.in_data_dir("reading postmaster.pid", deadline, read);
+        result.await.unwrap_or(false)
     }
 }
 

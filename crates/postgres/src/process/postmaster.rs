@@ -42,6 +42,8 @@ pub(crate) struct PidFile {
     pub(crate) address: Option<String>,
     /// ID of the System V shared memory segment. Absent early in startup.
     pub(crate) shared_memory: Option<i32>,
+    /// The postmaster has received a request to shut down.
+    pub(crate) is_stopping: bool,
 }
 
 /// Reads the text of `postmaster.pid`; `None` when it names no process.
@@ -56,6 +58,7 @@ pub(crate) fn parse_pid_file(text: &str) -> Option<PidFile> {
     };
     let (socket_directory, address) = (text().map(PathBuf::from), text());
     let shared_memory = text().and_then(|line| line.split_whitespace().nth(1)?.parse().ok());
+    let is_stopping = text().is_some_and(|status| status == "stopping");
     (pid != 0 && pid != i32::MIN).then(|| PidFile {
         pid: pid.abs(),
         single_user: pid < 0,
@@ -64,7 +67,14 @@ pub(crate) fn parse_pid_file(text: &str) -> Option<PidFile> {
         socket_directory,
         address,
         shared_memory,
+        is_stopping,
     })
+}
+
+/// Returns whether the postmaster of this data directory has received a request to shut down. May block on disk I/O.
+pub(crate) fn is_stopping(data_dir: &Path) -> bool {
+    let text = read_lossy(data_dir.join("postmaster.pid")).unwrap_or_default();
+    parse_pid_file(&text).is_some_and(|file| file.is_stopping)
 }
 
 /// The addresses that a running postmaster reports.
@@ -569,6 +579,7 @@ mod tests {
             socket_directory: Some("/tmp".into()),
             address: Some("localhost".into()),
             shared_memory: Some(32768),
+            is_stopping: false,
         };
         assert_eq!(parse_pid_file(full), Some(expected.clone()));
         let starting = PidFile {

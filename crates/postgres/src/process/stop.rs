@@ -164,6 +164,11 @@ impl StopMode {
 }
 
 impl Server {
+    /// Turns a smart shutdown of this postmaster into a fast one. A fast or immediate shutdown continues unchanged.
+    pub fn hasten_stop(&self, identity: PostmasterIdentity) -> Result<(), Error> {
+        self.signal_stop(identity, StopMode::Fast.signal())
+    }
+
     /// Runs `before_stop` and stops the server. On success, all processes have exited, or are killed but blocked in the kernel and can
     /// never acknowledge a commit.
     ///

@@ -65,6 +65,7 @@ impl World {
             }
             LocalStep::ChangeSlots(_)
             | LocalStep::LeaveReadOnly
+            | LocalStep::HastenStop(_)
             | LocalStep::RepairFiles(_)
             | LocalStep::ResumeReplay => {
                 let delay = self.millis(1, 20);
