@@ -8,6 +8,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use openraft::rt::{Instant as _, WatchReceiver};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
@@ -19,6 +20,10 @@ pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many times an observed delay a member waits: two writes of the winner, and one as a margin.
 const PATIENCE: u32 = 3;
+
+/// Minimum time for which a leader continues without responses from a majority. openraft's `quorum_loss_probe_interval` would silence it
+/// after less than a second, which a busy voter or a slow link can exceed.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Decides whether openraft may begin an election on this member.
 #[derive(Default)]
@@ -91,6 +96,20 @@ impl Elections {
         }
     }
 
+    /// Returns whether this leader has lost its majority, and must send nothing for now. A voter that still hears from it refuses its vote
+    /// to the others, which may need it. Silence and sending alternate, because the others may need this member instead.
+    pub(crate) fn gives_way(&self) -> bool {
+        let Some(raft) = self.raft.get() else {
+            return false;
+        };
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let has_other_voters = metrics.membership_config.voter_ids().nth(1).is_some();
+        let timeout = Duration::from_millis(raft.config().election_timeout_max);
+        let confirmed = metrics.last_quorum_acked.filter(|_| has_other_voters);
+        confirmed.is_some_and(|at| is_silent_after(at.into_inner().elapsed(), timeout))
+    }
+
     /// Postpones the next candidacy in proportion to the time since `began`.
     fn postpone(self: &Arc<Self>, began: Instant) {
         self.postpone_by(VOTE_TIMEOUT.min(began.elapsed() * PATIENCE));
@@ -117,5 +136,25 @@ impl Elections {
         if let Some(raft) = self.raft.get() {
             raft.runtime_config().elect(state.may_stand && is_due);
         }
+    }
+}
+
+/// Returns whether a leader is silent when no majority has responded for `age`. A voter needs at most twice `election_timeout` to stand.
+fn is_silent_after(age: Duration, election_timeout: Duration) -> bool {
+    let silence = 4 * election_timeout;
+    let sending = QUORUM_TIMEOUT.max(silence);
+    age.as_millis() % (sending + silence).as_millis() >= sending.as_millis()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_without_a_majority_is_silent_in_turns() {
+        let is_silent =
+            |millis| is_silent_after(Duration::from_millis(millis), Duration::from_millis(700));
+        let expected = [false, false, true, true, false, true];
+        assert_eq!([0, 3999, 4000, 6799, 6800, 10_800].map(is_silent), expected);
     }
 }

@@ -68,6 +68,10 @@ impl PeerClient {
         rpc: AppendRequest,
         option: &RPCOption,
     ) -> Result<AppendResult, PeerError> {
+        if self.elections.gives_way() {
+            let reason = Unreachable::from_string("this leader has lost its majority");
+            return Err(PeerError::Unreachable(reason));
+        }
         let (previous, last) = (rpc.prev_log_id, rpc.last_log_id());
         let request = Request::Append {
             group: self.replica.group(),
