@@ -9,7 +9,7 @@ use primacy_testkit::{Agent, Disk, Signal, StoreKind, TestCluster, processes, sq
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// Shorter than the five seconds that probes need to detect a hang, so the failover starts on detection.
+/// About the time that probes need to detect a hang, so the failover starts on detection.
 const HANG_TIMEOUT_S: u64 = 4;
 /// Maximum time to detect the start or end of a hang: one probe round, its interval, and a margin for a busy machine.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -76,6 +76,33 @@ async fn stopped_postmaster_is_handed_over() -> Result<()> {
 
     writers.push(writer);
     let ledger = TestCluster::collect(writers).await?;
+    cluster.finish(ledger).await
+}
+
+/// New sessions work, but their commits wait for a walsender that is stopped. The timeout is the default.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_whose_children_are_stopped_is_handed_over() -> Result<()> {
+    let cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let writer = cluster.writer().await?;
+    let leader = cluster.wait_healthy().await?;
+    let agent = &cluster.agents[leader];
+    let postmaster = agent.postmaster_pid();
+    for child in agent.node().server {
+        if Some(child) != postmaster {
+            processes::signal(child, Signal::SIGSTOP);
+        }
+    }
+    let new = cluster
+        .wait_leader_other_than(leader, DETECTION_TIMEOUT)
+        .await?;
+    let journal = agent.get("/journal").await?.to_string();
+    ensure!(
+        journal.contains(">= primary_hang_timeout 10 s"),
+        "{journal}"
+    );
+    writer.wait_progress(cluster.timing.failover()).await?;
+    ensure!(cluster.wait_healthy().await? == new);
+    let ledger = TestCluster::collect([writer]).await?;
     cluster.finish(ledger).await
 }
 

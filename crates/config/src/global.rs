@@ -45,6 +45,8 @@ pub struct GlobalConfig {
     pub primary_stop_timeout: Option<Duration>,
     /// Maximum time for which a primary may leave a probe unanswered before it steps down. Zero means no limit. Primacy only.
     pub primary_hang_timeout: Duration,
+    /// `primary_hang_timeout` is set. Otherwise a primary that certainly hangs is replaced earlier.
+    pub has_primary_hang_timeout: bool,
     /// Maximum time for which commits wait for a synchronous standby that has gone silent. Zero: until it loses its member key.
     pub standby_silence_timeout: Duration,
     /// Maximum silence of the primary's host before synchronous standbys replace it. Zero: they wait for its lease.
@@ -276,6 +278,9 @@ impl GlobalConfig {
                 .any(|key| dynamic.get(key).is_some_and(|value| !value.is_null())),
             primary_stop_timeout: positive(stop_timeout).map(Duration::from_secs),
             primary_hang_timeout: read.whole_seconds("primary_hang_timeout"),
+            has_primary_hang_timeout: dynamic
+                .get("primary_hang_timeout")
+                .is_some_and(|it| !it.is_null()),
             standby_silence_timeout: read.seconds("standby_silence_timeout"),
             primary_silence_timeout: match read.seconds("primary_silence_timeout") {
                 Duration::ZERO => Duration::ZERO,

@@ -743,7 +743,8 @@ rules! {
     }
 
     HangNoResponse = "hang.no-response" {
-        condition: "A leader whose PostgreSQL server does not respond for `primary_hang_timeout` hands over if another member can lead.",
+        condition: "A leader whose PostgreSQL server does not respond for `primary_hang_timeout` hands over if another member can lead. \
+                    Without that setting, the limit is shorter if clients certainly wait and the server is not saturated.",
         reason: "The process still exists, but clients cannot use it.",
         remedy: "Check the disks of this member, and whether the postmaster is stopped (state `T`). 0 turns this rule off.",
     }

@@ -12,12 +12,14 @@ pub struct Probes {
     pub login: Option<Duration>,
     /// An open session does not answer a query.
     pub query: Option<Duration>,
-    /// A process waits for a WAL write, and the flush position does not advance.
+    /// A process waits for a WAL write and the flush position does not advance, or the walsender of a synchronous standby is halted.
     pub wal: Option<Duration>,
     /// A small write and fsync in the data directory or in `pg_wal` does not finish.
     pub disk: Option<Duration>,
     /// Time since the flush position was last seen to advance. It also grows on an idle server.
     pub wal_still: Duration,
+    /// While a probe was unanswered, the server had far more runnable processes than the host has processors.
+    pub is_saturated: bool,
     /// A copy or a rewind gets no data from its source. That is no fault of the local server.
     pub stalled_transfer: Option<Duration>,
     /// Roles that cannot log in.
@@ -48,7 +50,7 @@ impl RefusedLogins {
 
 impl Probes {
     /// The probes without an answer, by name.
-    pub fn unanswered(&self) -> impl Iterator<Item = (&'static str, Duration)> {
+    pub fn unanswered(&self) -> impl Iterator<Item = (&'static str, Duration)> + use<> {
         self.all()
             .into_iter()
             .filter_map(|(name, since)| Some((name, since?)))

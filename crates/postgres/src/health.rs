@@ -5,6 +5,7 @@ pub(crate) mod other_primary;
 pub(crate) mod probe;
 pub(crate) mod profile;
 mod saturation;
+mod silences;
 pub(crate) mod standby_timeline;
 pub(crate) mod survey;
 pub(crate) mod trials;

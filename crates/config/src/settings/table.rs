@@ -96,7 +96,7 @@ pub(super) static GROUPS: &[Group] = &[
         sections: &[("", "")],
         settings: settings! {
             "primary_hang_timeout" Seconds(0), Is("60"), Live =>
-                "Maximum time for which a running primary may fail to answer its agent's probes. After this time, the cluster fails over if another member is eligible for promotion. The default is twice the time that Linux allows a disk for one command. With 0, there is no limit.";
+                "Maximum time for which a running primary may fail to answer its agent's probes. After this time, the cluster fails over if another member is eligible for promotion. If the setting is absent, a primary whose clients certainly wait is replaced earlier: after 10 s in synchronous mode, and otherwise after `ttl` minus `loop_wait`, but at least 10 s. With 0, there is no limit.";
             "leader_ttl" Seconds(4), Unset, Live =>
                 "Lifetime of the leader key, if it should be shorter than `ttl`. It speeds up the failovers that wait for the leader's lease to expire, as they do in asynchronous mode. It works with any DCS that grants such a short lease, but only while every member supports the setting. A new leader still uses `ttl` during its first `ttl` seconds. The risk is that a primary may be stopped if it stalls for more than half of `leader_ttl`.";
             "primary_silence_timeout" Unchecked(&Positive), Is("1"), Live =>

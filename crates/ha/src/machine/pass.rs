@@ -12,6 +12,7 @@ use crate::decide::decide;
 use crate::decision::{BackgroundStep, LocalStep, LogLevel, Step, StoreStep};
 use crate::lease::state::Lease;
 use crate::seal::SealAnswers;
+use crate::server::hang;
 use crate::situation::{Situation, StoreView};
 use crate::slots::SlotChange;
 use crate::switchover::catch_up::CatchUp;
@@ -20,8 +21,10 @@ use crate::{failsafe as failsafe_rules, slots as slot_rules};
 
 /// Maximum age of a cluster view on which a failover continues. The local steps in between take a tenth of it.
 const FAILOVER_VIEW_MAX_AGE: Duration = Duration::from_secs(1);
-/// Maximum time to observe a server whose postmaster is known not to respond. Each step towards its replacement takes one observation.
+/// Maximum time to observe a server that is known not to respond. Each step towards its replacement takes one observation.
 const HUNG_OBSERVATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time between two passes just before a hang reaches its limit. The probes count in such steps.
+const HANG_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Machine {
     /// Abandons the current pass because its inputs are stale, and requests a new one.
@@ -59,7 +62,7 @@ impl Machine {
 
         self.passes.observing_since = now;
         self.passes.job_ended = false;
-        let budget = match self.server.probes.connection {
+        let budget = match self.server.probes.connection.or(self.server.probes.query) {
             Some(_) => HUNG_OBSERVATION_TIMEOUT,
             None => self.observation_budget(),
         };
@@ -511,6 +514,15 @@ impl Machine {
         }
         if let Some(catch_up) = &self.memory.catch_up {
             self.passes.next = self.passes.next.min(catch_up.next_pass(now));
+        }
+        if let Some(view) = &self.view
+            && let Some(left) = hang::time_left(&self.situation(None, now, wall), view)
+        {
+            // The probes are read at the end of an observation.
+            let delay = left
+                .saturating_sub(HUNG_OBSERVATION_TIMEOUT)
+                .max(HANG_INTERVAL);
+            self.passes.next = self.passes.next.min(now + delay);
         }
         // The rules give up the stop of a hung server after some seconds.
         if self.job.is_some() && self.server.probes.connection.is_some() && self.lease.is_held(now)

@@ -1,10 +1,7 @@
 //! What the machine remembers for the rules in `seal`, and its responses to other members.
 
 use jiff::Timestamp;
-use primacy_config::SynchronousMode;
-use primacy_model::{
-    Cluster, JournalEvent, JournalKind, MemberData, Role, TakeoverMethod, Version, WalReceiver,
-};
+use primacy_model::{Cluster, JournalEvent, JournalKind, TakeoverMethod, Version, WalReceiver};
 
 use super::{Seal, SealRequest, Silence, rules};
 use crate::machine::observation::comes_from;

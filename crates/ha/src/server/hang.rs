@@ -14,16 +14,59 @@ use crate::switchover::candidates::anybody_can_take_over;
 
 /// Time between checks for a candidate while the leader's server hangs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Default for a hang that stops clients, if a failover loses nothing. Storage that changes its path or its controller stalls for less.
+const LOSSLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the immediate shutdown of a hung server. It takes milliseconds if the signal has any effect.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum time for a killed server to exit before it counts as blocked on disk I/O. If it exits in time, the leader restarts it.
 const EXIT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the probe that has shown a hang for longest, and that time. While WAL is still flushed, an unresponsive disk is only busy.
+/// Returns the probes that show a hang, and for how long. While WAL is still flushed, an unresponsive disk is only busy.
+fn symptoms(probes: &Probes) -> impl Iterator<Item = (&'static str, Duration)> + use<> {
+    let mut symptoms = *probes;
+    symptoms.disk = probes.disk.map(|disk| disk.min(probes.wal_still));
+    symptoms.unanswered()
+}
+
+/// Returns the probe that has shown a hang for longest, and that time.
 pub(crate) fn verdict(probes: &Probes) -> Option<(&'static str, Duration)> {
-    let mut verdict = *probes;
-    verdict.disk = probes.disk.map(|disk| disk.min(probes.wal_still));
-    verdict.unanswered().max_by_key(|(_, since)| *since)
+    symptoms(probes).max_by_key(|(_, since)| *since)
+}
+
+/// Returns the time for which this probe may stay unanswered.
+///
+/// The shorter defaults apply only if clients certainly wait, and a failover would end that. Open sessions may work beside a slow disk or
+/// failing logins, and the load of a saturated server would follow the failover.
+fn limit(s: &Situation<'_>, cluster: &Cluster, probe: &str) -> Duration {
+    let global = s.global;
+    let is_certain = !s.server.probes.is_saturated && !matches!(probe, "disk" | "login");
+    if global.has_primary_hang_timeout || !is_certain {
+        return global.primary_hang_timeout;
+    }
+    let is_lossless = s.wants_sync()
+        && s.memory.start.commits_wait
+        && cluster.sync.has_leader(s.me())
+        && s.can_rewind();
+    match is_lossless {
+        true => LOSSLESS_TIMEOUT,
+        // The shortest stall after which Patroni fails over.
+        false => (global.ttl.saturating_sub(global.loop_wait))
+            .max(LOSSLESS_TIMEOUT)
+            .min(global.primary_hang_timeout),
+    }
+}
+
+/// Returns the probe that reaches its limit first, the time of its silence, and that limit.
+fn most_urgent(s: &Situation<'_>, cluster: &Cluster) -> Option<(&'static str, Duration, Duration)> {
+    symptoms(&s.server.probes)
+        .map(|(probe, hung)| (probe, hung, limit(s, cluster, probe)))
+        .min_by_key(|(_, hung, limit)| limit.saturating_sub(*hung))
+}
+
+/// Returns the time until the leader's hang reaches its limit, if it has not yet.
+pub(crate) fn time_left(s: &Situation<'_>, cluster: &Cluster) -> Option<Duration> {
+    let (_, hung, limit) = most_urgent(s, cluster).filter(|_| cluster.is_led_by(s.me()))?;
+    (hung < limit).then(|| limit - hung)
 }
 
 /// Returns the leader's step if its server has hung for `primary_hang_timeout`.
@@ -32,8 +75,7 @@ pub(crate) fn decide(
     cluster: &Cluster,
     why: &mut Reasons,
 ) -> RuleResult<Option<Step>> {
-    let limit = s.global.primary_hang_timeout;
-    let Some((probe, hung)) = verdict(&s.server.probes) else {
+    let Some((probe, hung, limit)) = most_urgent(s, cluster) else {
         return Ok(None);
     };
     if s.global.pause

@@ -262,7 +262,7 @@ kinds! {
         => "Run `primacy check`, which shows PostgreSQL's error. If a changed parameter is the cause, set its previous value with `primacy edit-config`. If the error names a file, fix that file.";
     Hang "postgres.hang" Critical:
         "PostgreSQL is running, but it does not respond, or it refuses every new session with a system error. The usual cause is a disk that hangs. If this is the primary, applications may be unable to write."
-        => "On that member's host, check for disk errors with `dmesg`, and read PostgreSQL's log. If a primary stays unresponsive for `primary_hang_timeout` (60 s by default) and another member can be promoted, the agent kills the primary, and the cluster fails over.";
+        => "On that member's host, check for disk errors with `dmesg`, and read PostgreSQL's log. If a primary stays unresponsive for `primary_hang_timeout` (10 to 60 s by default) and another member can be promoted, the agent kills the primary, and the cluster fails over.";
     Outdated "postgres.outdated" Warning:
         "A newer release of PostgreSQL is installed on a member, but the server still runs the previous release. The update takes effect only after a restart."
         => "Run `primacy restart --rolling --pending`. It restarts the affected members one at a time, and switches over instead of restarting the leader.";

@@ -108,7 +108,6 @@ impl Server {
             }
         };
         let mut observation = Observation {
-            probes: self.probes(),
             data_directory: files.data_directory,
             major_version: files.major_version,
             process: files.process,
@@ -175,7 +174,6 @@ impl Server {
                         true => self.readiness(deadline).await,
                         false => Readiness::NoAnswer,
                     };
-                    observation.probes.refused_logins = self.refused_logins();
                 }
             }
         }
@@ -225,6 +223,7 @@ impl Server {
                 Err(error) => tracing::warn!("{error}"),
             }
         }
+        observation.probes = self.probes();
         observation
     }
 

@@ -1,11 +1,10 @@
 //! Detects a running server that does not respond. A postmaster that is suspended, or whose storage hangs, still has a process and may
 //! still serve existing sessions.
 //!
-//! 1. Each round runs three probes concurrently, each with its own timeout: a new connection, a query on the pooled session, and a write
-//!    with fsync next to the server's files. A refusal counts as a response.
-//! 2. The query also shows whether processes wait for a WAL write while the flush position does not advance.
-//! 3. The time without a response accumulates per probe. Each round adds at most the maximum length of a round, so a frozen agent or a
-//!    suspended host does not make the server appear hung.
+//! 1. A round runs up to three probes concurrently: a new connection, a query on the pooled session, and a write with fsync next to the
+//!    server's files. A refusal counts as a response.
+//! 2. The query also shows whether WAL is written while commits wait for it, and whether the walsenders that they need are halted.
+//! 3. [`Silences`] counts the time since the oldest unanswered request of each probe.
 //! 4. The disk probe runs on its own thread, which may hang forever. At most one such thread exists. Its errors count as a response, and
 //!    only [`crate::health::writes`] reports them.
 //! 5. Some rounds also test a login. A server whose files or shared memory are damaged responds at once, and refuses every session.
@@ -16,44 +15,49 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use primacy_model::{Lsn, PostmasterIdentity, Probes, Process};
+use parking_lot::Mutex;
+use primacy_model::{PostmasterIdentity, Probes, Process};
 use primacy_net::Duplex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
+use crate::health::silences::{
+    CONNECTION_TIMEOUT, DISK_TIMEOUT, Progress, QUERY_TIMEOUT, Silences,
+};
 use crate::health::writes::{SIGNS, Signs};
-use crate::process::postmaster;
+use crate::process::{activity, postmaster};
 use crate::replication::standbys::STUCK_WALSENDERS;
 use crate::settings::{LocalAddress, Settings};
 use crate::{Error, Server};
 
-/// Time between rounds while all probes succeed. Each round costs the server a new process, a query, and an fsync.
+/// Time between rounds while all probes succeed.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for a primary with synchronous standbys, which is replaced after a shorter hang.
+const SYNCHRONOUS_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between rounds while a probe gets no response. It is short, so that recovery is noticed quickly.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two tests of the login while it succeeds. Each reads the inputs of a login, and logs in if they have changed.
+/// Minimum time between two trials of the disks, each of which costs an fsync.
+const DISK_INTERVAL: Duration = Duration::from_secs(4);
+/// Time between two tests of the connection and the login while they succeed, and the postmaster sleeps. A connection costs a process.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(20);
-/// Maximum time for the first byte on a new connection. The postmaster needs milliseconds, or longer if it has a connection backlog.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time for the query, including the wait for the pooled session.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
-/// Maximum time for the write and fsync. A busy disk takes seconds.
-const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum that one round adds to the time without a response: the length of a round plus the interval before it.
-const MAX_ROUND_TIME: Duration = Duration::from_secs(8);
+/// The step in which the clock advances while a request is open. A longer step shows that the agent itself was frozen.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This SQLSTATE shows that all connections are in use, but not whether they make progress.
 const TOO_MANY_CONNECTIONS: &str = "53300";
 /// The GSSENCRequest message. A new backend responds with one byte before it checks authentication, limits, or the database. Disconnecting
 /// at that point leaves no entry in the server log, whereas a server with TLS logs an abandoned SSLRequest.
 const GSS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
-/// The columns with the flush position and the number of processes that wait for a WAL write. The wait event names cover all versions.
+/// The columns with the flush position, the number of processes that wait for a WAL write, and the walsenders of the synchronous standbys.
+/// The wait event names cover all versions.
 const PROGRESS: &str = "CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn()::text END, \
      (SELECT count(*) FROM pg_stat_activity \
       WHERE wait_event_type = 'IO' AND lower(wait_event) IN ('walsync', 'walwrite', 'walinitsync', 'walinitwrite') \
-         OR wait_event_type = 'LWLock' AND wait_event IN ('WALWrite', 'WALWriteLock', 'WALBufMapping', 'WALBufMappingLock'))";
+         OR wait_event_type = 'LWLock' AND wait_event IN ('WALWrite', 'WALWriteLock', 'WALBufMapping', 'WALBufMappingLock')), \
+     (SELECT string_agg(concat_ws(',', pid, sent_lsn, sync_state), ' ' ORDER BY pid) FROM pg_stat_get_wal_senders() \
+      WHERE sync_state IN ('sync', 'quorum'))";
 
 /// The result of one probe in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,72 +69,166 @@ enum ProbeResult<T = ()> {
     Skipped,
 }
 
-/// The result of the [`PROGRESS`] query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-struct Progress {
-    /// `None` in recovery, and when the query was refused.
-    flushed: Option<Lsn>,
-    /// A process waits for a WAL write.
-    awaited: bool,
-    signs: Option<Signs>,
-}
-
-/// The results of one round.
-#[derive(Clone, Copy, Debug)]
-struct Round {
-    connection: ProbeResult,
-    query: ProbeResult<Progress>,
-    disk: ProbeResult,
-    login: ProbeResult,
-}
-
-/// The accumulated results of all rounds.
+/// What the query has shown.
 #[derive(Default)]
-struct Tally {
-    probes: Probes,
-    flushed: Option<Lsn>,
+struct Answer {
+    progress: Progress,
+    signs: Option<Signs>,
+    has_synchronous_standbys: bool,
 }
 
-impl Tally {
-    /// Adds a round. `elapsed` is the time since the previous round ended, and `lasted` is the duration of this round.
-    fn add(&mut self, round: Round, elapsed: Duration, lasted: Duration) {
-        let (elapsed, lasted) = (elapsed.min(MAX_ROUND_TIME), lasted.min(MAX_ROUND_TIME));
-        // The first failed round counts only its own duration, because the probe succeeded before it.
-        let longer = |before: Option<Duration>| match before {
-            Some(before) => before + elapsed,
-            None => lasted,
-        };
-        let next = |before: Option<Duration>, answer: ProbeResult| match answer {
-            ProbeResult::Responded(()) => None,
-            ProbeResult::TimedOut => Some(longer(before)),
-            ProbeResult::Skipped => before.map(|before| longer(Some(before))),
-        };
-        let probes = &mut self.probes;
-        probes.connection = next(probes.connection, round.connection);
-        probes.disk = next(probes.disk, round.disk);
-        probes.login = next(probes.login, round.login);
-        let (query, progress) = match round.query {
-            ProbeResult::Responded(progress) => (ProbeResult::Responded(()), Some(progress)),
-            ProbeResult::TimedOut => (ProbeResult::TimedOut, None),
-            ProbeResult::Skipped => (ProbeResult::Skipped, None),
-        };
-        probes.query = next(probes.query, query);
-        let moved = progress.is_some_and(|progress| progress.flushed != self.flushed);
-        if let Some(progress) = progress {
-            self.flushed = progress.flushed;
+/// The probes of one postmaster.
+struct Watch<'a, F> {
+    server: &'a Server,
+    postmaster: PostmasterIdentity,
+    since: Instant,
+    silences: Mutex<Silences>,
+    changed: &'a F,
+}
+
+impl<F: Fn()> Watch<'_, F> {
+    /// Repeats the rounds until the postmaster exits or is suspended.
+    async fn run(&self, disk: &mut DiskProbe) {
+        let (mut next_login, mut next_disk) = (self.since, self.since);
+        while self.applies() {
+            let (began, open) = (Instant::now(), self.silences.lock().open);
+            let is_regular = began >= next_login;
+            if is_regular {
+                next_login = began + LOGIN_INTERVAL;
+            }
+            let connects = is_regular
+                || !open.is_answered()
+                || !activity::sleeps_without_signals(self.postmaster.pid);
+            let disk = async {
+                if began >= next_disk || open.disk.is_some() {
+                    next_disk = began + DISK_INTERVAL;
+                    // A slow disk must not delay the other probes. The next round finds its response.
+                    let trial = disk.ask(self.server, began + TICK_INTERVAL);
+                    self.request(|it| &mut it.disk, trial).await;
+                }
+            };
+            let ask = Box::pin(self.ask(connects, is_regular || open.login.is_some()));
+            let (answer, ()) = self.counting(async { tokio::join!(ask, disk) }).await;
+            let is_answered = self.silences.lock().open.is_answered();
+            let interval = match is_answered {
+                true if answer.has_synchronous_standbys => SYNCHRONOUS_INTERVAL,
+                true => ROUND_INTERVAL,
+                false => RETRY_INTERVAL,
+            };
+            let next = Instant::now() + interval;
+            let rest = async {
+                // This may need a login, which must not delay the next round.
+                if let Some(signs) = answer.signs.filter(|_| self.server.probes().is_answered()) {
+                    self.server.try_transactions(signs, next).await;
+                }
+                sleep_until(next).await;
+            };
+            if is_answered {
+                rest.await;
+                self.advance(interval);
+            } else {
+                self.counting(rest).await;
+            }
         }
-        probes.wal_still = if moved {
-            Duration::ZERO
-        } else {
-            probes.wal_still + elapsed
-        };
-        probes.wal = match progress {
-            _ if moved => None,
-            Some(progress) if !progress.awaited || progress.flushed.is_none() => None,
-            Some(_) => Some(longer(probes.wal)),
-            None => probes.wal.map(|before| longer(Some(before))),
-        };
     }
+
+    /// A server that has exited or was suspended is not hung.
+    fn applies(&self) -> bool {
+        self.server.last_postmaster() == Some(self.postmaster)
+            && !self.server.was_suspended(self.since)
+    }
+
+    /// Runs the probes that need PostgreSQL.
+    async fn ask(&self, connects: bool, logs_in: bool) -> Answer {
+        let (server, began) = (self.server, Instant::now());
+        let address = Address::of(&server.settings(), began + CONNECTION_TIMEOUT).await;
+        let connection = self.request(|it| &mut it.connection, async {
+            match address.as_ref().filter(|_| connects) {
+                Some(it) => probe_connection(it, Instant::now() + CONNECTION_TIMEOUT).await,
+                None => ProbeResult::Skipped,
+            }
+        });
+        let mut answer = Answer::default();
+        let query = self.request(|it| &mut it.query, async {
+            match server.probe_query(began + QUERY_TIMEOUT).await {
+                ProbeResult::Responded(found) => {
+                    answer = found;
+                    self.silences.lock().answer(answer.progress.clone());
+                    ProbeResult::Responded(())
+                }
+                // The query may need a new session, which also depends on name resolution.
+                ProbeResult::TimedOut if address.is_some() => ProbeResult::TimedOut,
+                _ => ProbeResult::Skipped,
+            }
+        });
+        let results = <[ProbeResult; 2]>::from(tokio::join!(connection, query));
+        // The test of a login shares the session, and must not prolong a round that shows a hang.
+        if logs_in && !results.contains(&ProbeResult::TimedOut) {
+            let fails = server.fails_logins(Instant::now() + DISK_TIMEOUT).await;
+            let login = &mut self.silences.lock().open.login;
+            *login = fails.then(|| login.unwrap_or_default());
+        }
+        answer
+    }
+
+    /// Starts the clock of a probe unless it runs already, and stops it at the response.
+    async fn request(
+        &self,
+        probe: fn(&mut Probes) -> &mut Option<Duration>,
+        request: impl Future<Output = ProbeResult>,
+    ) -> ProbeResult {
+        let before = *probe(&mut self.silences.lock().open);
+        probe(&mut self.silences.lock().open).get_or_insert_default();
+        let result = request.await;
+        if result == ProbeResult::Responded(())
+            || result == ProbeResult::Skipped && before.is_none()
+        {
+            *probe(&mut self.silences.lock().open) = None;
+        }
+        result
+    }
+
+    /// Advances the clock for as long as `work` takes.
+    async fn counting<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            let began = Instant::now();
+            let result = timeout(TICK_INTERVAL, &mut work).await;
+            self.advance(began.elapsed().min(2 * TICK_INTERVAL));
+            if let Ok(result) = result {
+                return result;
+            }
+        }
+    }
+
+    fn advance(&self, time: Duration) {
+        let late = {
+            let mut silences = self.silences.lock();
+            let was_late = |it: &Silences| it.late().unanswered().map(|it| it.1.as_secs()).max();
+            let before = was_late(&silences);
+            silences.advance(time);
+            // Reading all processes is costly, so it happens once in each second of a hang.
+            if was_late(&silences) > before && !silences.open.is_saturated {
+                silences.open.is_saturated = activity::is_saturated(self.postmaster.pid);
+            }
+            silences.late()
+        };
+        let applies = late.is_answered() || self.applies();
+        let late = if applies { late } else { Probes::default() };
+        self.server.publish_probes(late, self.changed);
+    }
+}
+
+/// Returns the halted walsenders among those of the synchronous standbys, if no commit can succeed without them.
+fn halted(walsenders: &str) -> Vec<String> {
+    let is_halted = |sender: &&str| {
+        let pid = sender.split(',').next().and_then(|it| it.parse().ok());
+        pid.is_some_and(activity::is_halted)
+    };
+    let (halted, working): (Vec<_>, Vec<_>) = walsenders.split_whitespace().partition(is_halted);
+    let has_substitute = working.iter().any(|it| it.ends_with("quorum"));
+    let needed = halted.into_iter().filter(|_| !has_substitute);
+    needed.map(str::to_owned).collect()
 }
 
 impl Server {
@@ -157,57 +255,38 @@ impl Server {
 
     async fn repeat_rounds(&self, changed: &(impl Fn() + Sync)) {
         let mut disk = DiskProbe::default();
-        let mut probed: Option<PostmasterIdentity> = None;
-        let mut tally = Tally::default();
-        let mut ended = Instant::now();
-        let mut next_login = ended;
         loop {
-            let running = self.last_postmaster();
-            if running != probed {
-                probed = running;
-                tally = Tally::default();
-            }
-            let (before, mut signs) = (tally.probes, None);
-            if self.is_suspended() {
-                tally = Tally::default();
-            } else if running.is_some() {
-                let began = Instant::now();
-                let logs_in = began >= next_login || before.login.is_some();
-                if logs_in {
-                    next_login = began + LOGIN_INTERVAL;
+            match self.last_postmaster() {
+                Some(postmaster) if !self.is_suspended() => {
+                    let watch = Watch {
+                        server: self,
+                        postmaster,
+                        since: Instant::now(),
+                        silences: Mutex::default(),
+                        changed,
+                    };
+                    watch.run(&mut disk).await;
+                    self.publish_probes(Probes::default(), changed);
                 }
-                let round = self.round(&mut disk, logs_in).await;
-                let now = Instant::now();
-                // A server that exited or was suspended during the round is not hung.
-                if self.last_postmaster() == probed && !self.was_suspended(began) {
-                    tally.add(round, now - ended, now - began);
+                Some(_) => sleep(RETRY_INTERVAL).await,
+                None => {
+                    self.forget_write_trials();
+                    sleep(RETRY_INTERVAL).await;
                 }
-                if let ProbeResult::Responded(progress) = round.query {
-                    signs = progress.signs;
-                }
-            } else {
-                self.forget_write_trials();
             }
-            ended = Instant::now();
-            *self.inner.probes.lock() = tally.probes;
-            let names = |probes: &Probes| probes.unanswered().map(|(name, _)| name).collect();
-            let (was, is): (Vec<_>, Vec<_>) = (names(&before), names(&tally.probes));
-            if was != is {
-                match is.is_empty() {
-                    true => tracing::info!("PostgreSQL answers all probes again"),
-                    false => tracing::warn!("PostgreSQL does not answer: {}", is.join(", ")),
-                }
-                changed();
+        }
+    }
+
+    fn publish_probes(&self, probes: Probes, changed: &impl Fn()) {
+        let before = std::mem::replace(&mut *self.inner.probes.lock(), probes);
+        let names = |probes: Probes| Vec::from_iter(probes.unanswered().map(|(name, _)| name));
+        let unanswered = names(probes);
+        if names(before) != unanswered {
+            match unanswered.is_empty() {
+                true => tracing::info!("PostgreSQL answers all probes again"),
+                false => tracing::warn!("PostgreSQL does not answer: {}", unanswered.join(", ")),
             }
-            let interval = match is.is_empty() {
-                true => ROUND_INTERVAL,
-                false => RETRY_INTERVAL,
-            };
-            // This may need a login, which must not delay the next round.
-            if let Some(signs) = signs.filter(|_| is.is_empty()) {
-                self.try_transactions(signs, ended + interval).await;
-            }
-            sleep_until(ended + interval).await;
+            changed();
         }
     }
 
@@ -222,63 +301,26 @@ impl Server {
         postmaster::current_state(self.memory(|memory| memory.postmaster))
     }
 
-    async fn round(&self, disk: &mut DiskProbe, logs_in: bool) -> Round {
-        let settings = self.settings();
-        let began = Instant::now();
-        let ask = async {
-            let address = Address::of(&settings, began + CONNECTION_TIMEOUT).await;
-            let query = self.probe_query(began + QUERY_TIMEOUT);
-            let Some(address) = address else {
-                // The query may need a new session, which also depends on name resolution.
-                let query = match query.await {
-                    ProbeResult::TimedOut => ProbeResult::Skipped,
-                    answer => answer,
-                };
-                return (ProbeResult::Skipped, query);
-            };
-            tokio::join!(
-                probe_connection(&address, Instant::now() + CONNECTION_TIMEOUT),
-                query
-            )
-        };
-        // The test of a login shares the session, and must not prolong a round that shows a hang.
-        let ask = async {
-            let (connection, query) = ask.await;
-            let login = if connection == ProbeResult::TimedOut || query == ProbeResult::TimedOut {
-                ProbeResult::Skipped
-            } else if logs_in && self.fails_logins(Instant::now() + DISK_TIMEOUT).await {
-                ProbeResult::TimedOut
-            } else {
-                ProbeResult::Responded(())
-            };
-            (connection, query, login)
-        };
-        let ((connection, query, login), disk) =
-            tokio::join!(Box::pin(ask), disk.ask(self, began + DISK_TIMEOUT));
-        Round {
-            connection,
-            query,
-            disk,
-            login,
-        }
-    }
-
-    async fn probe_query(&self, deadline: Instant) -> ProbeResult<Progress> {
+    async fn probe_query(&self, deadline: Instant) -> ProbeResult<Answer> {
         let sql = format!("SELECT {PROGRESS}, {STUCK_WALSENDERS}, {SIGNS}");
         match self.query_prepared(&sql, deadline).await {
             Ok(rows) => {
                 let field = |index| rows.first().and_then(|row| row.get(index));
-                if let Some(pids) = field(2) {
+                if let Some(pids) = field(3) {
                     self.end_stuck_walsenders(pids, deadline).await;
                 }
-                ProbeResult::Responded(Progress {
-                    flushed: field(0).and_then(|text| text.parse().ok()),
-                    awaited: field(1).is_some_and(|count| count != "0"),
-                    signs: rows.first().and_then(|row| Signs::read(row, 3)),
+                ProbeResult::Responded(Answer {
+                    progress: Progress {
+                        flushed: field(0).and_then(|text| text.parse().ok()),
+                        is_awaited: field(1).is_some_and(|count| count != "0"),
+                        halted: halted(field(2).unwrap_or_default()),
+                    },
+                    signs: rows.first().and_then(|row| Signs::read(row, 4)),
+                    has_synchronous_standbys: field(2).is_some(),
                 })
             }
             Err(Error::Refused { code, .. }) if code != TOO_MANY_CONNECTIONS => {
-                ProbeResult::Responded(Progress::default())
+                ProbeResult::Responded(Answer::default())
             }
             Err(Error::NoAnswer { .. }) => ProbeResult::TimedOut,
             // The session could not be opened or was lost. The connection probe covers this case.
@@ -381,122 +423,6 @@ impl DiskProbe {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn round(connection: ProbeResult, query: ProbeResult<Progress>, disk: ProbeResult) -> Round {
-        Round {
-            connection,
-            query,
-            disk,
-            login: ProbeResult::Responded(()),
-        }
-    }
-
-    fn progress(flushed: u64, awaited: bool) -> ProbeResult<Progress> {
-        ProbeResult::Responded(Progress {
-            flushed: Some(Lsn(flushed)),
-            awaited,
-            signs: None,
-        })
-    }
-
-    #[test]
-    fn rounds_without_an_answer_add_up_and_an_answer_ends_them() {
-        let mut tally = Tally::default();
-        let silent = round(
-            ProbeResult::TimedOut,
-            progress(1, false),
-            ProbeResult::Responded(()),
-        );
-        tally.add(silent, 5 * SECOND, 3 * SECOND);
-        assert_eq!(
-            tally.probes.connection,
-            Some(3 * SECOND),
-            "there was an answer before"
-        );
-        tally.add(silent, 4 * SECOND, 3 * SECOND);
-        assert_eq!(tally.probes.connection, Some(7 * SECOND));
-        assert_eq!(tally.probes.disk, None);
-        tally.add(
-            round(
-                ProbeResult::Responded(()),
-                progress(1, false),
-                ProbeResult::Responded(()),
-            ),
-            SECOND,
-            SECOND,
-        );
-        assert!(tally.probes.is_answered());
-    }
-
-    #[test]
-    fn a_frozen_agent_reports_no_hang() {
-        let mut tally = Tally::default();
-        let hour = 3600 * SECOND;
-        let silent = round(
-            ProbeResult::TimedOut,
-            ProbeResult::TimedOut,
-            ProbeResult::TimedOut,
-        );
-        tally.add(silent, hour, hour);
-        tally.add(silent, hour, hour);
-        assert_eq!(tally.probes.connection, Some(2 * MAX_ROUND_TIME));
-        assert_eq!(tally.probes.query, Some(2 * MAX_ROUND_TIME));
-        assert_eq!(tally.probes.disk, Some(2 * MAX_ROUND_TIME));
-    }
-
-    #[test]
-    fn exhausted_connections_neither_begin_a_hang_nor_end_one() {
-        let mut tally = Tally::default();
-        let unasked = round(
-            ProbeResult::Responded(()),
-            ProbeResult::Skipped,
-            ProbeResult::Responded(()),
-        );
-        tally.add(unasked, SECOND, SECOND);
-        assert!(tally.probes.is_answered());
-        tally.add(
-            round(
-                ProbeResult::Responded(()),
-                ProbeResult::TimedOut,
-                ProbeResult::Responded(()),
-            ),
-            SECOND,
-            SECOND,
-        );
-        tally.add(unasked, SECOND, SECOND);
-        assert_eq!(tally.probes.query, Some(2 * SECOND));
-    }
-
-    #[test]
-    fn wal_hangs_only_while_a_commit_waits_without_progress() {
-        let mut tally = Tally::default();
-        let wal = |flushed, awaited| {
-            round(
-                ProbeResult::Responded(()),
-                progress(flushed, awaited),
-                ProbeResult::Responded(()),
-            )
-        };
-        tally.add(wal(10, true), SECOND, SECOND);
-        assert_eq!(tally.probes.wal, None, "never seen before: it moved");
-        tally.add(wal(11, true), SECOND, SECOND);
-        assert_eq!(
-            tally.probes.wal, None,
-            "slow is not hung: a checkpoint, a load"
-        );
-        tally.add(wal(11, false), SECOND, SECOND);
-        assert_eq!(tally.probes.wal, None, "idle");
-        assert_eq!(tally.probes.wal_still, SECOND);
-        tally.add(wal(11, true), 2 * SECOND, SECOND);
-        tally.add(wal(11, true), 2 * SECOND, SECOND);
-        assert_eq!(tally.probes.wal, Some(3 * SECOND));
-        assert_eq!(tally.probes.wal_still, 5 * SECOND);
-        tally.add(wal(12, true), SECOND, SECOND);
-        assert_eq!(tally.probes.wal, None);
-        assert_eq!(tally.probes.wal_still, Duration::ZERO);
-    }
 
     #[tokio::test]
     async fn a_disk_that_hangs_holds_one_thread() {

@@ -18,6 +18,23 @@ pub(crate) fn waits_for_disk(pid: i32) -> bool {
     stat.is_ok_and(|it| it.state == 'D')
 }
 
+/// Returns whether a process is stopped or waits for a disk, and so neither works nor waits for its sockets.
+pub(crate) fn is_halted(pid: i32) -> bool {
+    let stat = Process::new(pid).and_then(|it| it.stat());
+    stat.is_ok_and(|it| matches!(it.state, 'D' | 'T' | 't'))
+}
+
+/// Returns whether the descendants of this process compete for the processors. A few runnable ones for each processor are normal.
+pub(crate) fn is_saturated(pid: i32) -> bool {
+    let is_runnable = |pid: &i32| {
+        let stat = Process::new(*pid).and_then(|it| it.stat());
+        stat.is_ok_and(|it| it.state == 'R')
+    };
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let descendants = super::postmaster::descendants(pid).into_iter();
+    descendants.filter(is_runnable).count() > 4 * processors
+}
+
 /// Returns whether a process sleeps, and has handled all signals that it was sent. A stopped or starved process does not count as
 /// sleeping, and a frozen one keeps its signals pending.
 pub(crate) fn sleeps_without_signals(pid: i32) -> bool {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use primacy_config::SynchronousMode;
 use primacy_model::{DataDirectory, Probes, Role};
 
 use crate::operation::state::Shutdown;
@@ -31,7 +32,7 @@ fn handed_over(world: &World) -> bool {
         == Step::StartJob(Job::Stop {
             mode: StopMode::Immediate,
             checkpoint: false,
-            timeout: Some(Duration::from_secs(1)),
+            timeout: Some(Duration::from_millis(300)),
             reason: StopReason::Demotion(DemotionMode::Immediate),
         })
 }
@@ -76,16 +77,40 @@ fn hang_no_response_to_any_probe_hands_over() {
 
 #[test]
 fn hang_no_response_before_the_timeout_is_tolerated() {
-    let world = hung(connection(LIMIT - Duration::from_secs(1)));
-    let decision = world.decide();
-    assert_eq!(decision.step, Step::Wait);
-    assert!(
-        decision
-            .reasons
-            .iter()
-            .any(|reason| reason.text.contains("for 59 s < primary_hang_timeout 60 s")),
-        "{decision:?}"
-    );
+    type Change = fn(&mut World);
+    #[rustfmt::skip]
+    let rows: [(&str, Change, u64); 9] = [
+        ("a failover loses nothing", |_| {}, 10),
+        ("some commits wait for no standby", |w| w.memory.start.commits_wait = false, 20),
+        ("asynchronous mode", |w| w.global.synchronous_mode = SynchronousMode::Off, 20),
+        ("a short lease", |w| (w.memory.start.commits_wait, w.global.ttl) = (false, LIMIT / 4), 10),
+        ("a long lease", |w| (w.memory.start.commits_wait, w.global.ttl) = (false, LIMIT * 4), 60),
+        ("a saturated server", |w| w.server.probes.is_saturated = true, 60),
+        ("only the disk is slow", |w| w.server.probes.disk = w.server.probes.query.take(), 60),
+        ("only logins fail", |w| w.server.probes.login = w.server.probes.query.take(), 60),
+        ("the operator has chosen", |w| w.global.has_primary_hang_timeout = true, 60),
+    ];
+    for (situation, change, limit) in rows {
+        let after = |seconds| {
+            let probes = Probes {
+                query: Some(Duration::from_secs(seconds)),
+                wal_still: LIMIT,
+                ..Probes::default()
+            };
+            let world = answered(hung(probes).sync("pg1", &["pg2"]));
+            world
+                .with(|w| w.memory.start.commits_wait = true)
+                .with(change)
+        };
+        let early = after(limit - 1).decide();
+        let text = format!("for {} s < primary_hang_timeout {limit} s", limit - 1);
+        assert!(
+            !matches!(early.step, Step::StartJob(_))
+                && early.reasons.iter().any(|it| it.text.contains(&text)),
+            "{situation}: {early:?}"
+        );
+        assert!(handed_over(&after(limit)), "{situation}");
+    }
 }
 
 #[test]
@@ -202,7 +227,7 @@ fn hang_stuck_stop_of_a_shutdown_becomes_immediate() {
     };
     let (fast, immediate) = (
         stop(StopMode::Fast, true, None),
-        stop(StopMode::Immediate, false, Some(Duration::from_secs(1))),
+        stop(StopMode::Immediate, false, Some(Duration::from_millis(300))),
     );
     assert_eq!(shutting_down(9).job(fast.clone()).step(), Step::Wait);
     assert_eq!(
