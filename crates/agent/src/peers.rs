@@ -15,7 +15,7 @@ pub const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a leader that has lost its lock. A healthy member responds within milliseconds.
 const FORMER_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Requests all `api_url`s in parallel. A report is `None` after a timeout, or if the response has no WAL position. The HTTP status is
+/// Requests all `api_url`s in parallel. A report is `None` after a timeout, if the response has no WAL position, or if another member has sent it. The HTTP status is
 /// ignored, because a replica responds with 503 if the URL is a primary check.
 pub async fn ask_members(
     client: &HttpClient,
@@ -59,7 +59,14 @@ async fn ask(client: &HttpClient, name: &str, url: &str, deadline: Instant) -> O
         "Got response from {name} {url}: {}",
         String::from_utf8_lossy(&answer.body)
     );
-    let status = StatusDocument::parse(&answer.body).and_then(|it| PeerReport::of(&it));
+    let document = StatusDocument::parse(&answer.body)?;
+    if let Some(other) = document.agent.name.as_ref().filter(|it| *it != name) {
+        tracing::warn!(
+            "{other} responded at {url} in place of {name}, so the response is ignored. Correct restapi.connect_address on {name}"
+        );
+        return None;
+    }
+    let status = PeerReport::of(&document);
     if status.is_none() {
         tracing::debug!("{name} reports no WAL position");
     }
