@@ -263,7 +263,7 @@ impl GlobalConfig {
         let [ttl, loop_wait, retry_timeout] = timing::KEYS.map(|key| read.whole_seconds(key));
         let strict = read.bool("synchronous_mode_strict");
         let node_count = read.int("synchronous_node_count").max(strict.into()).max(0);
-        let stop_timeout = read.int("primary_stop_timeout");
+        let stop_timeout = read.whole_seconds("primary_stop_timeout");
         let global = GlobalConfig {
             ttl,
             leader_ttl: timing::leader_ttl(&dynamic, &mut read.warnings),
@@ -276,7 +276,7 @@ impl GlobalConfig {
             primary_start_timeout: read.whole_seconds("primary_start_timeout"),
             has_primary_start_timeout: settings::spellings("primary_start_timeout")
                 .any(|key| dynamic.get(key).is_some_and(|value| !value.is_null())),
-            primary_stop_timeout: positive(stop_timeout).map(Duration::from_secs),
+            primary_stop_timeout: Some(stop_timeout).filter(|it| !it.is_zero()),
             primary_hang_timeout: read.whole_seconds("primary_hang_timeout"),
             has_primary_hang_timeout: dynamic
                 .get("primary_hang_timeout")
@@ -355,7 +355,16 @@ impl Reader<'_> {
     }
 
     fn whole_seconds(&mut self, key: &'static str) -> Duration {
-        Duration::from_secs(natural(self.int(key)))
+        let duration = Duration::from_secs(natural(self.int(key)));
+        self.limited(key, duration)
+    }
+
+    fn limited(&mut self, key: &str, duration: Duration) -> Duration {
+        let maximum = Duration::from_secs(natural(timing::MAX_SECONDS));
+        if duration > maximum {
+            self.warnings.push(timing::too_long(key));
+        }
+        duration.min(maximum)
     }
 
     /// Seconds, also with a fraction.
@@ -367,11 +376,12 @@ impl Reader<'_> {
         let Some(value) = self.dynamic.get(key) else {
             return default;
         };
-        duration(value).unwrap_or_else(|| {
+        let duration = duration(value).unwrap_or_else(|| {
             let default_text = default.as_secs_f64().to_string();
             self.warn(key, value, "a number of seconds", &default_text);
             default
-        })
+        });
+        self.limited(key, duration)
     }
 
     fn bool(&mut self, key: &str) -> bool {
@@ -437,7 +447,8 @@ impl Reader<'_> {
             self.warn(key, given, "a duration such as 30min", &default_text);
             parse_int_in(default, Some("s"))
         });
-        seconds.and_then(positive).map(Duration::from_secs)
+        let duration = Duration::from_secs(seconds.and_then(positive)?);
+        Some(self.limited(key, duration))
     }
 
     fn warn(&mut self, key: &str, value: &Value, expected: &str, default: &str) {

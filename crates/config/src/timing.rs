@@ -3,6 +3,9 @@ use std::time::Duration;
 use crate::scalar::{parse_int, python_repr};
 use crate::{ConfigError, DcsSection, GlobalConfig, Map, Warning, settings};
 
+/// Maximum of each duration in the dynamic configuration, in seconds. It is over three years, and lets no deadline overflow.
+pub(crate) const MAX_SECONDS: i64 = 100_000_000;
+
 /// The smallest timings that a store allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimingLimits {
@@ -132,7 +135,7 @@ pub(crate) fn check(dynamic: &Map) -> Result<(), ConfigError> {
     }
 }
 
-/// Raises timings to their minimums and enforces `loop_wait + 2*retry_timeout <= ttl`, so that a leader that cannot reach the store steps
+/// Keeps timings within their limits and enforces `loop_wait + 2*retry_timeout <= ttl`, so that a leader that cannot reach the store steps
 /// down before its lease expires. Non-numeric values count as the default.
 pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<Warning>) {
     let least = [
@@ -147,6 +150,9 @@ pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<
                 "{key}={value} can't be smaller than {least}, adjusting..."
             )));
             dynamic.insert(key.into(), least.into());
+        } else if value > MAX_SECONDS {
+            warnings.push(too_long(key));
+            dynamic.insert(key.into(), MAX_SECONDS.into());
         }
     }
     let [ttl, loop_wait, retry_timeout] = KEYS.map(|key| get(dynamic, key));
@@ -171,6 +177,12 @@ pub(crate) fn clamp(dynamic: &mut Map, limits: TimingLimits, warnings: &mut Vec<
         )));
         dynamic.insert("loop_wait".into(), new_loop_wait.into());
     }
+}
+
+pub(crate) fn too_long(key: &str) -> Warning {
+    Warning(format!(
+        "{key} can't be larger than {MAX_SECONDS} seconds, adjusting..."
+    ))
 }
 
 /// Returns a timing in seconds, or its default if the value is not a number.

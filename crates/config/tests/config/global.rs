@@ -294,6 +294,30 @@ fn an_invalid_value_takes_its_default_with_a_warning() {
 }
 
 #[test]
+fn no_duration_can_overflow_a_deadline() {
+    type Field = fn(&GlobalConfig) -> Option<Duration>;
+    let fields: [(&str, Field); 6] = [
+        ("ttl", |it| Some(it.ttl)),
+        ("primary_start_timeout", |it| Some(it.primary_start_timeout)),
+        ("primary_stop_timeout", |it| it.primary_stop_timeout),
+        ("primary_race_backoff", |it| Some(it.primary_race_backoff)),
+        ("standby_silence_timeout", |it| {
+            Some(it.standby_silence_timeout)
+        }),
+        ("member_slots_ttl", |it| it.member_slots_ttl),
+    ];
+    for (key, field) in fields {
+        let (global, warnings) = read(json!({key: i64::MAX}));
+        assert_eq!(
+            field(&global),
+            Some(Duration::from_secs(100_000_000)),
+            "{key}"
+        );
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+    }
+}
+
+#[test]
 fn timings_that_are_no_numbers_leave_those_in_force() {
     let running = quietly(json!({"ttl": 60, "loop_wait": 5, "retry_timeout": 20}));
     for refused in [
