@@ -215,18 +215,22 @@ impl GlobalConfig {
     }
 
     /// Parses an updated dynamic configuration. If a timing is not a number, all three timings keep their current values, and
-    /// [`crate::Effective::build`] reports the error. The other keys are applied in any case.
+    /// [`crate::Effective::build`] reports the error. The number of synchronous standbys does not fall to its default either. The other
+    /// keys are applied in any case.
     pub fn followed_by(&self, dynamic: &Map, limits: TimingLimits) -> (GlobalConfig, Vec<Warning>) {
-        if timing::check(dynamic).is_ok() {
-            return GlobalConfig::from_dynamic(dynamic, limits);
-        }
         let mut dynamic = dynamic.clone();
-        for (key, value) in [
-            ("ttl", self.ttl),
-            ("loop_wait", self.loop_wait),
-            ("retry_timeout", self.retry_timeout),
-        ] {
-            dynamic.insert(key.into(), value.as_secs().into());
+        if timing::check(&dynamic).is_err() {
+            let timings = [self.ttl, self.loop_wait, self.retry_timeout];
+            for (key, value) in timing::KEYS.into_iter().zip(timings) {
+                dynamic.insert(key.into(), value.as_secs().into());
+            }
+        }
+        if let Some(count) = dynamic.get_mut("synchronous_node_count")
+            && self.synchronous_node_count > 1
+            && !count.is_null()
+            && parse_int(count).is_none()
+        {
+            *count = self.synchronous_node_count.into();
         }
         GlobalConfig::from_dynamic(&dynamic, limits)
     }
@@ -261,7 +265,7 @@ impl GlobalConfig {
         };
 
         let [ttl, loop_wait, retry_timeout] = timing::KEYS.map(|key| read.whole_seconds(key));
-        let strict = read.bool("synchronous_mode_strict");
+        let strict = read.switch("synchronous_mode_strict", "a boolean", true);
         let node_count = read.int("synchronous_node_count").max(strict.into()).max(0);
         let stop_timeout = read.whole_seconds("primary_stop_timeout");
         let global = GlobalConfig {
@@ -385,7 +389,7 @@ impl Reader<'_> {
     }
 
     fn bool(&mut self, key: &str) -> bool {
-        self.switch(key, "a boolean")
+        self.switch(key, "a boolean", false)
     }
 
     fn optional_bool(&mut self, key: &str) -> Option<bool> {
@@ -393,17 +397,23 @@ impl Reader<'_> {
         is_set.then(|| self.bool(key))
     }
 
-    /// Reads a boolean. An unreadable value means off, as in Patroni.
-    fn switch(&mut self, key: &str, expected: &str) -> bool {
+    /// Reads a boolean. An unreadable value means off, as in Patroni, unless the setting `protects_commits`: a typing error must not
+    /// weaken replication.
+    fn switch(&mut self, key: &str, expected: &str, protects_commits: bool) -> bool {
         let default = settings::default_of_known(key);
         let Some(value) = self.dynamic.get(key).or(default) else {
             return false;
         };
         parse_bool(value).unwrap_or_else(|| {
             if truthy(value) {
-                self.warn(key, value, expected, "off");
+                self.warn(
+                    key,
+                    value,
+                    expected,
+                    if protects_commits { "on" } else { "off" },
+                );
             }
-            false
+            protects_commits && truthy(value)
         })
     }
 
@@ -412,7 +422,9 @@ impl Reader<'_> {
             Some(value) if python_str(value).eq_ignore_ascii_case("quorum") => {
                 SynchronousMode::Quorum
             }
-            _ if self.switch("synchronous_mode", "true, false, or quorum") => SynchronousMode::On,
+            _ if self.switch("synchronous_mode", "true, false, or quorum", true) => {
+                SynchronousMode::On
+            }
             _ => SynchronousMode::Off,
         }
     }

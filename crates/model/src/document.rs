@@ -66,7 +66,7 @@ impl Settings {
         let synchronous_role = match mode {
             _ if standby_cluster => None,
             _ if quorum => Some("quorum_standby"),
-            Some(value) if is_on(value) => Some("sync_standby"),
+            Some(value) if is_set(value) && !is_off(value) => Some("sync_standby"),
             _ => None,
         };
         Settings {
@@ -90,6 +90,11 @@ fn is_on(value: &Value) -> bool {
         }
         _ => false,
     }
+}
+
+fn is_off(value: &Value) -> bool {
+    let word = value.as_str().map(str::to_ascii_lowercase);
+    matches!(word.as_deref(), Some("off" | "false" | "no" | "0"))
 }
 
 fn is_set(value: &Value) -> bool {

@@ -280,7 +280,7 @@ fn every_cluster_wide_setting() {
 fn an_invalid_value_takes_its_default_with_a_warning() {
     let (global, warnings) = read(json!({
         "maximum_lag_on_failover": "1MB",
-        "synchronous_mode": "maybe",
+        "check_timeline": "maybe",
         "member_slots_ttl": "x",
         "primary_start_timeout": null,
     }));
@@ -291,6 +291,16 @@ fn an_invalid_value_takes_its_default_with_a_warning() {
         "maximum_lag_on_failover in the dynamic configuration is '1MB': expected an integer \
          without a unit; 1048576 is used"
     );
+}
+
+#[test]
+fn a_typing_error_does_not_weaken_replication() {
+    let running = quietly(
+        json!({"synchronous_mode": true, "synchronous_mode_strict": true, "synchronous_node_count": 2}),
+    );
+    let mistyped = json!({"synchronous_mode": "ture", "synchronous_mode_strict": "ture", "synchronous_node_count": "2x"});
+    let (global, _) = running.followed_by(mistyped.as_object().unwrap(), TimingLimits::PATRONI);
+    assert_eq!(global, running);
 }
 
 #[test]

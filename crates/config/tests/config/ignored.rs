@@ -42,11 +42,11 @@ fn a_mistake_is_one_warning_and_one_problem() {
     let settings = [
         (
             "synchronous_mode: quorom",
-            "is 'quorom': expected true, false, or quorum; off is used",
+            "is 'quorom': expected true, false, or quorum; on is used",
         ),
         (
             "synchronous_mode_strict: ture",
-            "is 'ture': expected a boolean; off is used",
+            "is 'ture': expected a boolean; on is used",
         ),
         (
             "failsafe_mode: ture",

@@ -160,7 +160,7 @@ async fn edit_config_warns_in_spite_of_quiet_and_asks_without_force() {
         (
             "--apply -",
             "synchronous_mode: “quorum”",
-            "is '“quorum”': expected true, false, or quorum; off is used",
+            "is '“quorum”': expected true, false, or quorum; on is used",
         ),
         (
             "-p wrok_mem=4MB",
