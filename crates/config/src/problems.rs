@@ -48,6 +48,25 @@ pub fn of_edit(
     Ok(caused)
 }
 
+/// Returns the values that a change sets, and that the agents would ignore or replace with a default.
+pub fn mistakes_of_edit(old: &Map, new: &Map) -> Vec<Warning> {
+    let mistakes = |dynamic: &Map| {
+        let mut found = ignored_settings(dynamic);
+        found.extend(parameters::ignored::find(dynamic, None).ignored);
+        let is_too_long = |key: &&str| timing::get(dynamic, key) > timing::MAX_SECONDS;
+        found.extend(
+            timing::KEYS
+                .into_iter()
+                .filter(is_too_long)
+                .map(timing::too_long),
+        );
+        found
+    };
+    let (before, mut caused) = (mistakes(old), mistakes(new));
+    caused.retain(|it| !before.contains(it));
+    caused
+}
+
 /// This is no problem for `check`, because such a value also serves to turn the fast failover off.
 fn silence_beyond_lease(global: &GlobalConfig) -> Option<Warning> {
     let (key, lease) = (global.leader_ttl).map_or(("ttl", global.ttl), |it| ("leader_ttl", it));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use primacy_config::problems::of_own_parameters;
+use primacy_config::scalar::python_str;
 use primacy_config::{DcsSection, GucMap};
 use primacy_dcs::StoreMemberState;
 use primacy_model::api::{CheckBody, FetchResult, RepositoryResult, Stanza, TrialResults};
@@ -106,7 +107,19 @@ impl Api {
                 &parameters,
             ));
         }
-        Some(only(problems))
+        let rejection = match &self.server {
+            Some(server) => {
+                let values = parameters.iter().map(|(name, it)| (name, python_str(it)));
+                let deadline = Instant::now() + STEP_TIMEOUT;
+                server.rejection_of(&Vec::from_iter(values), deadline).await
+            }
+            None => None,
+        };
+        let name = &self.published().name;
+        Some(TrialResults {
+            obstacle: rejection.map(|it| format!("PostgreSQL on {name} could not start: {it}")),
+            ..only(problems)
+        })
     }
 
     /// Returns the findings of the problem monitor.

@@ -6,7 +6,7 @@ use primacy_config::{Map, problems};
 use primacy_dcs::StoreError;
 use primacy_model::api::{CheckBody, TrialResults};
 use primacy_model::link::{OTHERS_KEY, OWN_KEY};
-use primacy_model::{Cluster, DynamicConfig, Problem, Version, chain};
+use primacy_model::{Cluster, DynamicConfig, Version, chain};
 
 use super::{Outcome, Status, config, pause};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
@@ -14,26 +14,43 @@ use crate::{Error, Remote, Target};
 
 const CONCURRENT_CHANGES: &str = "Config modification aborted due to concurrent changes";
 
+/// What a review does with a value that the agents would ignore, or that PostgreSQL would reject.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WrongValues {
+    Refuse,
+    /// Scripts for `patronictl` rely on any value being stored.
+    Warn,
+}
+
 /// Returns the warnings about an edit, or fails if the edit is invalid.
 pub async fn review(
     remote: &Remote,
     target: &Target,
     cluster: &Cluster,
-    stored: &Map,
-    edited: &Map,
+    (stored, edited): (&Map, &Map),
+    wrong_values: WrongValues,
 ) -> Result<Vec<String>, Error> {
     permitted(remote, cluster, edited).await?;
     let warnings = problems::of_edit(&target.scope, stored, edited, remote.limits)
         .map_err(|error| Error::refused(format!("{error}. Nothing was changed")))?;
     let mut warnings = Vec::from_iter(warnings.iter().map(ToString::to_string));
+    let refuse = |mistakes: &[String]| match wrong_values {
+        WrongValues::Refuse if !mistakes.is_empty() => Err(Error::refused(format!(
+            "Nothing was changed, because this would follow: {}",
+            mistakes.join("\n")
+        ))),
+        _ => Ok(()),
+    };
+    let mistakes = problems::mistakes_of_edit(stored, edited);
+    refuse(&Vec::from_iter(mistakes.into_iter().map(|it| it.0)))?;
     let changed = changed_parameters(stored, edited);
     if !changed.is_empty() {
-        warnings.extend(
-            overridden(remote, cluster, changed)
-                .await
-                .iter()
-                .map(ToString::to_string),
-        );
+        let results = try_parameters(remote, cluster, changed).await;
+        let rejections = Vec::from_iter(results.iter().filter_map(|it| it.obstacle.clone()));
+        refuse(&rejections)?;
+        warnings.extend(rejections);
+        let overridden = results.iter().flat_map(|it| &it.problems);
+        warnings.extend(overridden.map(ToString::to_string));
     }
     Ok(warnings)
 }
@@ -129,12 +146,8 @@ fn changed_parameters(old: &Map, new: &Map) -> Map {
     new
 }
 
-/// Returns a problem for each of these parameters that `ALTER SYSTEM` or its own file overrides on a member that responds.
-async fn overridden(
-    remote: &Remote,
-    cluster: &Cluster,
-    parameters: primacy_config::Map,
-) -> Vec<Problem> {
+/// Asks each member whether its server accepts these parameters, and whether `ALTER SYSTEM` or its own file overrides them.
+async fn try_parameters(remote: &Remote, cluster: &Cluster, parameters: Map) -> Vec<TrialResults> {
     let body = CheckBody::Parameters { parameters };
     let requests = cluster
         .members
@@ -144,6 +157,5 @@ async fn overridden(
         .await
         .into_iter()
         .filter_map(|it| it.ok()?)
-        .flat_map(|it| it.problems)
         .collect()
 }

@@ -302,8 +302,8 @@ async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
         &watched.source.remote,
         &target_of(&watched.id.name),
         &cluster,
-        &stored,
-        &config,
+        (&stored, &config),
+        operations::settings::WrongValues::Refuse,
     )
     .await;
     let original = DynamicConfig {

@@ -141,6 +141,36 @@ async fn edit_config_prints_what_the_members_will_adjust_or_ignore() {
     }
 }
 
+#[tokio::test]
+async fn only_patronictl_stores_a_wrong_value() {
+    for (option, expected) in [
+        ("-s synchronous_mode=ture", "true, false, or quorum"),
+        ("-s synchronus_mode=true", "Did you mean synchronous_mode?"),
+        ("-s ttl=9223372036854775807", "100000000 seconds"),
+        ("-p shared_buffers=64mb", "shared_buffers"),
+        ("-p max_connections=4O", "max_connections"),
+    ] {
+        let (world, line) = (
+            World::demo().await,
+            format!("edit-config -q --force {option}"),
+        );
+        let before = world.get("config").await;
+        let refused = world.run_as(primacy_ctl::Program::Primacy, &line, "").await;
+        assert!(
+            refused.errors.contains("Nothing was changed") && refused.errors.contains(expected),
+            "{refused:?}"
+        );
+        assert_eq!(world.get("config").await, before);
+        world.run(&line, "").await;
+        let wrong = world.get("config").await;
+        assert_ne!(wrong, before);
+        // An earlier mistake prevents no other change.
+        let other = "edit-config -q --force -s check_timeline=true";
+        world.run_as(primacy_ctl::Program::Primacy, other, "").await;
+        assert_ne!(world.get("config").await, wrong, "{option}");
+    }
+}
+
 /// Scripts rely on `--force`, so the value is stored.
 #[tokio::test]
 async fn edit_config_warns_in_spite_of_quiet_and_asks_without_force() {

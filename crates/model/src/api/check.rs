@@ -23,7 +23,7 @@ pub enum CheckBody {
     Repository { repository: bool },
     /// Fetch this file from the WAL archive. The response is [`FetchResult`].
     Fetch { fetch: String },
-    /// Find what overrides these PostgreSQL parameters. The response is [`TrialResults`], with only `problems`.
+    /// Find what overrides or rejects these PostgreSQL parameters. The response is [`TrialResults`], with only `problems` and `obstacle`.
     Parameters { parameters: Map<String, Value> },
     /// Run all trials. The response is [`TrialResults`].
     Trials(Trials),
@@ -123,6 +123,9 @@ pub struct FetchResult {
 pub struct TrialResults {
     #[serde(deserialize_with = "items")]
     pub problems: Vec<Problem>,
+    /// Why the change or the copy that the request asks about would fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
     /// The results of this member's requests to the other agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peers: Option<BTreeMap<MemberName, PeerContact>>,

@@ -61,7 +61,7 @@ impl Server {
     /// Returns PostgreSQL's error if it certainly cannot start with its files as they are now. Only with `tests_memory`, the trial allocates
     /// all shared memory.
     pub async fn trial_start(&self, tests_memory: bool, deadline: Instant) -> Option<String> {
-        let log = self.run_trial(tests_memory, deadline).await;
+        let log = self.run_trial(tests_memory, Vec::new(), deadline).await;
         let log = log
             .inspect_err(|error| {
                 tracing::warn!("the settings of PostgreSQL were not tested: {error}")
@@ -78,8 +78,37 @@ impl Server {
         certain_error(&log, memory)
     }
 
-    /// Returns the log of the trial.
-    async fn run_trial(&self, tests_memory: bool, deadline: Instant) -> Result<String, Error> {
+    /// Returns PostgreSQL's error if these values, and nothing else, would certainly keep it from starting.
+    pub async fn rejection_of(
+        &self,
+        values: &[(&str, String)],
+        deadline: Instant,
+    ) -> Option<String> {
+        // Files may be put in place after the change, and the trial would look for them in its own directory.
+        let needs_no_file = |name: &str| {
+            let name = name.to_ascii_lowercase();
+            !name.starts_with("ssl") && !name.ends_with("_file") && !name.contains("_director")
+        };
+        let values = values.iter().filter(|(name, _)| needs_no_file(name));
+        let values = Vec::from_iter(values.map(|(name, value)| format!("{name}={value}")));
+        if values.is_empty() {
+            return None;
+        }
+        let error = async |values| {
+            let log = self.run_trial(false, values, deadline).await;
+            log.map(|it| certain_error(&it, u64::MAX))
+        };
+        let rejection = error(values).await.ok()??;
+        error(Vec::new()).await.ok()?.is_none().then_some(rejection)
+    }
+
+    /// Returns the log of the trial. The settings that isolate it take precedence over `overrides`.
+    async fn run_trial(
+        &self,
+        tests_memory: bool,
+        mut overrides: Vec<String>,
+        deadline: Instant,
+    ) -> Result<String, Error> {
         let in_effect = self.settings();
         let configured = self.memory(|memory| memory.configured.clone());
         let settings = configured.unwrap_or_else(|| in_effect.clone());
@@ -92,11 +121,11 @@ impl Server {
             .disk("preparing a trial start", deadline, prepare)
             .await?;
         let place = scratch.path().display();
-        let mut overrides = vec![
+        overrides.extend([
             format!("data_directory={place}"),
             format!("unix_socket_directories={place}"),
             format!("external_pid_file={place}/external.pid"),
-        ];
+        ]);
         let log = [
             "log_line_prefix=",
             "log_min_messages=warning",

@@ -5,17 +5,18 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use primacy_client::operations::{Outcome, Status, settings};
+use primacy_client::operations::settings::{self, WrongValues};
+use primacy_client::operations::{Outcome, Status};
 use primacy_client::secrets::unmasked_map;
 use primacy_config::{Map, yaml};
 
 use serde_json::Value;
 
-use crate::Failure;
 use crate::config_change;
 use crate::context::Context;
 use crate::diff::{coloured, unified};
 use crate::error::refuse;
+use crate::{Failure, Program};
 
 /// The edited configuration.
 struct Edited {
@@ -62,8 +63,12 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
             context.print("Not changed")
         };
     }
-    let warnings =
-        settings::review(&remote, &target, &cluster, &stored.value, &edited.config).await?;
+    let wrong_values = match context.program {
+        Program::Primacy => WrongValues::Refuse,
+        Program::Patronictl => WrongValues::Warn,
+    };
+    let change = (&stored.value, &edited.config);
+    let warnings = settings::review(&remote, &target, &cluster, change, wrong_values).await?;
     if !quiet {
         show(context, &unified(&before, &edited.text)).await?;
     }
