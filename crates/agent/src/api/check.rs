@@ -45,6 +45,10 @@ impl Api {
             CheckBody::Repository { .. } => {
                 json!(self.check_repository().await.unwrap_or_default())
             }
+            CheckBody::BaseBackup { .. } => json!(TrialResults {
+                obstacle: self.base_backup_obstacle().await,
+                ..TrialResults::default()
+            }),
             CheckBody::Fetch { fetch } => json!(self.fetch(&fetch).await?),
             CheckBody::Parameters { parameters } => {
                 let problems = self.overrides(GucMap::from_object(&parameters));
@@ -61,6 +65,16 @@ impl Api {
             }
         };
         Ok(Answer::json(200, document))
+    }
+
+    async fn base_backup_obstacle(&self) -> Option<String> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let file = self.server.as_ref()?.uncopiable_file(deadline).await?;
+        Some(format!(
+            "pg_basebackup would fail, because PostgreSQL on {} cannot read {}. Fix its permissions, or move it out of the data directory",
+            self.published().name,
+            file.display()
+        ))
     }
 
     async fn check_repository(&self) -> Option<RepositoryResult> {

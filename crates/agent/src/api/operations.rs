@@ -4,20 +4,21 @@ use std::time::Duration;
 
 use primacy_config::scalar::parse_bool;
 use primacy_ha::{Answer as Reply, FailsafeAnswer};
-use primacy_model::api::replies;
+use primacy_model::api::{CheckBody, TrialResults, lenient, replies};
 use primacy_model::{Role, State};
 use primacy_net::{HeaderMap, RequestBody};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::answer::{Answer, ErrorPage};
 use super::{Api, body};
 use crate::citus::news;
 use crate::failsafe;
+use crate::peers::route;
 use crate::request::Request;
 use crate::seal;
 
-/// Maximum time to look for a program. If the disk hangs, the request continues without the result.
+/// Maximum time to look for a program or a file. If the disk hangs, the request continues without the result.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
@@ -54,6 +55,9 @@ impl Api {
         {
             return Err(Answer::text(503, error));
         }
+        if let Some(obstacle) = self.clone_obstacle(from_leader).await {
+            return Err(Answer::text(503, obstacle));
+        }
         let request = |reply| Request::Reinitialize {
             force,
             from_leader,
@@ -66,6 +70,26 @@ impl Api {
             Reply::NotMet | Reply::TimedOut | Reply::Failed => "reinitialize failed".into(),
         };
         Err(Answer::text(503, refusal))
+    }
+
+    /// Returns why the leader cannot be cloned, if the clone has no other source. A leader that does not answer prevents nothing.
+    async fn clone_obstacle(&self, from_leader: bool) -> Option<String> {
+        let published = self.published();
+        let cluster = published.view(Instant::now())?;
+        let mut others = cluster
+            .members
+            .iter()
+            .filter(|it| it.name != published.name);
+        let needs_leader = from_leader
+            || self.server.as_ref()?.clones_only_by_base_backup()
+                && !others.any(|it| it.data.tags.clonefrom() && !cluster.is_led_by(&it.name));
+        let leader = cluster.leader_member();
+        let leader = leader.filter(|it| needs_leader && it.name != published.name)?;
+        let url = route(leader.data.api_url.as_deref()?, "check")?;
+        let body = json!(CheckBody::BaseBackup { base_backup: true }).to_string();
+        let (peers, deadline) = (self.peers(), Instant::now() + FILE_TIMEOUT);
+        let answer = peers.post(&url, body.into(), deadline).await.ok()?;
+        lenient::<TrialResults>(&answer.json()).obstacle
     }
 
     /// Another synchronous standby asks this one to refuse the leader's WAL.

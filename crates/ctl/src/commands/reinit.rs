@@ -4,8 +4,9 @@ use std::time::Duration;
 use primacy_client::Remote;
 use primacy_client::http::REQUEST_TIMEOUT;
 use primacy_client::members::names;
+use primacy_client::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use primacy_client::operations::{self, Status};
-use primacy_model::api::{StatusDocument, replies};
+use primacy_model::api::{CheckBody, StatusDocument, TrialResults, replies};
 use primacy_model::{Member, MemberName, ProblemKind, State};
 
 use serde_json::json;
@@ -48,6 +49,13 @@ pub(super) async fn run(context: &mut Context) -> Result<(), Failure> {
         return Ok(());
     }
     if context.options.is_set("dry-run") {
+        if let Some(leader) = leader {
+            let body = CheckBody::BaseBackup { base_backup: true };
+            let tested = request_tests::<TrialResults>(&remote, leader, &body, RESPONSE_TIMEOUT);
+            if let Some(obstacle) = tested.await.ok().flatten().and_then(|it| it.obstacle) {
+                context.warn(obstacle);
+            }
+        }
         return context.print(format!(
             "The command would delete the data of {}, and copy it again. Nothing was changed.",
             names(&members)

@@ -25,6 +25,8 @@ pub enum CheckBody {
     Fetch { fetch: String },
     /// Find what overrides or rejects these PostgreSQL parameters. The response is [`TrialResults`], with only `problems` and `obstacle`.
     Parameters { parameters: Map<String, Value> },
+    /// Find a file that would stop a base backup of this member. The value has no meaning. The response is [`TrialResults`], with only `obstacle`.
+    BaseBackup { base_backup: bool },
     /// Run all trials. The response is [`TrialResults`].
     Trials(Trials),
 }
@@ -57,6 +59,8 @@ impl CheckBody {
             Ok(CheckBody::Upstreams { upstreams })
         } else if body.contains_key("repository") {
             Ok(CheckBody::Repository { repository: true })
+        } else if body.contains_key("base_backup") {
+            Ok(CheckBody::BaseBackup { base_backup: true })
         } else if let Some(file) = body.get("fetch") {
             let fetch = file.as_str().ok_or(Self::WRONG_FILE)?.into();
             Ok(CheckBody::Fetch { fetch })

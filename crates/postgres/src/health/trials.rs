@@ -12,6 +12,8 @@ use crate::{CommandError, Conninfo, Error, LoginRole, MIN_MAJOR, OperationLimit,
 
 /// Levels of the data directory that are searched. People leave files there, whereas the millions below are PostgreSQL's own.
 const SEARCH_DEPTH: usize = 2;
+/// Directories whose content `pg_basebackup` omits. The first two may be mount points, with a `lost+found` that belongs to root.
+const UNCOPIED: [&str; 3] = ["pg_wal", "pg_stat_tmp", "pg_replslot"];
 
 /// Maximum time to test the files of tables. A check must stay quick, so a very large catalog is tested in part.
 const TABLES_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
@@ -154,6 +156,13 @@ impl Server {
         }
     }
 
+    /// Returns a file that would stop a base backup of this server.
+    pub async fn uncopiable_file(&self, deadline: Instant) -> Option<PathBuf> {
+        let search = |data_dir: &Path| Ok(unreadable(data_dir, SEARCH_DEPTH));
+        let found = self.in_data_dir("testing files", deadline, search);
+        found.await.ok()?
+    }
+
     /// Describes the files and directories that would stop the next start, copy, or rewind.
     pub async fn unusable_files(&self, deadline: Instant) -> Result<Vec<String>, Error> {
         let rows = self.query(DIRECTORIES, deadline).await?;
@@ -220,6 +229,7 @@ fn unreadable(directory: &Path, depth: usize) -> Option<PathBuf> {
             );
             match access(&path, Access::READ_OK) {
                 Err(rustix::io::Errno::ACCESS) => Some(path),
+                _ if UNCOPIED.iter().any(|it| entry.file_name() == *it) => None,
                 _ if kind.is_dir() && depth > 1 => unreadable(&path, depth - 1),
                 _ => None,
             }

@@ -38,6 +38,12 @@ impl Server {
         Err(failure)
     }
 
+    /// Returns whether `pg_basebackup` is the only replica method.
+    pub fn clones_only_by_base_backup(&self) -> bool {
+        let methods = self.methods(&ReplicaRequest::default());
+        methods.iter().all(|it| it.name == "basebackup")
+    }
+
     /// Returns why the program of no replica method can be executed, as after the removal of the package that had it.
     pub async fn replica_program_error(&self, deadline: Instant) -> Option<String> {
         let methods = self.methods(&ReplicaRequest::default());
