@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::error::refuse;
 
 /// Time between two status requests.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time for a member to stop its server and start copying. A member that is not copying after this time counts as done.
 const COPY_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time from the end of a copy until the member's problems show its result.
