@@ -106,7 +106,7 @@ impl Session {
             }
             while self.port == Port::Read && evicted.as_mut().poll(cx).is_ready() {
                 // The transaction that was meant may just have ended.
-                if self.router.sessions.is_slow(&entry) {
+                if self.router.sessions.may_evict(&entry) {
                     return Poll::Ready(Stop::Evicted);
                 }
                 evicted.set(entry.evicted.notified());

@@ -39,15 +39,20 @@ impl Sessions {
             if entry.program.key.port == Port::Read
                 && entry.is_on(server)
                 && entry.process_id().is_some_and(|it| blockers.contains(&it))
-                && self.is_slow(entry)
+                && self.may_evict(entry)
             {
                 entry.evicted.notify_waiters();
             }
         }
     }
 
-    pub(in crate::session) fn is_slow(&self, entry: &Entry) -> bool {
+    fn is_slow(&self, entry: &Entry) -> bool {
         entry.age(self.millis(Instant::now())) >= Some(EVICTION_DELAY)
+    }
+
+    /// Returns whether a lock of this session is old enough. A session that looks idle holds the locks of a `Parse` until its `Sync`.
+    pub(in crate::session) fn may_evict(&self, entry: &Entry) -> bool {
+        self.is_slow(entry) || entry.idle_time(self.micros(Instant::now())) >= EVICTION_DELAY
     }
 
     /// Makes the readers on a server give way to writers whenever it is the primary. It never returns.
