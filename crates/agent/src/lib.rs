@@ -29,6 +29,7 @@ mod problems;
 mod published;
 mod reconfigure;
 pub mod request;
+mod router_grants;
 mod routers;
 mod salvage;
 mod seal;

@@ -36,6 +36,12 @@ const ROUTER_GRANTS: &[&str] = &[
     "EXECUTE ON FUNCTION pg_catalog.pg_hba_file_rules(), pg_catalog.pg_show_all_file_settings(), pg_catalog.pg_stat_file(text)",
 ];
 
+/// Tests the privileges of [`ROUTER_GRANTS`] without which no client can log in, for the role `oid`.
+const HAS_ROUTER_GRANTS: &str = "pg_catalog.has_column_privilege(oid, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') \
+    AND pg_catalog.has_table_privilege(oid, 'pg_catalog.pg_hba_file_rules', 'SELECT') \
+    AND pg_catalog.has_function_privilege(oid, 'pg_catalog.pg_hba_file_rules()', 'EXECUTE') \
+    AND pg_catalog.has_function_privilege(oid, 'pg_catalog.pg_stat_file(text)', 'EXECUTE')";
+
 /// Keeps statements with secrets out of the server log, of whatever writes them there, and lets the agent send verifiers in
 /// place of passwords, which the extension credcheck refuses by default. Applies only the parameters that the server knows.
 pub(crate) const QUIET: &str = "SET synchronous_commit TO local; \
@@ -259,6 +265,28 @@ impl Server {
             connection.query(&router_grants(name), deadline).await?;
         }
         Ok(())
+    }
+
+    /// Grants the router's role its privileges on the catalogs again, if it exists and lacks one. Returns whether it did.
+    ///
+    /// Only an agent whose own session is in the routers' database can see that without a login.
+    pub async fn restore_router_grants(&self, deadline: Instant) -> Result<bool, Error> {
+        let settings = self.settings();
+        let name = settings.router.as_ref().and_then(|it| it.username.as_ref());
+        let Some(name) = name.filter(|_| settings.database == "postgres") else {
+            return Ok(false);
+        };
+        let sql = format!(
+            "SELECT FROM pg_catalog.pg_roles WHERE rolname = {} AND NOT ({HAS_ROUTER_GRANTS})",
+            literal(name)
+        );
+        if self.query_prepared(&sql, deadline).await?.is_empty() {
+            return Ok(false);
+        }
+        let connection = self.connect(deadline).await?;
+        connection.query(QUIET, deadline).await?;
+        connection.query(&router_grants(name), deadline).await?;
+        Ok(true)
     }
 
     async fn run_post_bootstrap(&self, hook: &str, until: &OperationLimit) -> Result<(), Error> {

@@ -195,6 +195,10 @@ pub(super) async fn serve(
     let subscriptions =
         crate::subscriptions::keep_synchronous(server.clone(), published.subscribe());
     tokio::spawn(subscriptions);
+    tokio::spawn(crate::router_grants::keep(
+        server.clone(),
+        published.subscribe(),
+    ));
     tokio::spawn(monitor.run(check_queue));
     tokio::spawn(crate::overload::watch_renewals(published.subscribe()));
     tokio::spawn(verdicts);
