@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use primacy_testkit::router::NETWORK_RULES;
 use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{
