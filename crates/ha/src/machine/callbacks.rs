@@ -54,6 +54,7 @@ impl Machine {
             return;
         }
         self.note_causes();
+        self.suspend_if_doubted(actions);
         let stop = self.due_stop(now);
         let role = self.due_role(now).or_else(|| self.due_demotion(now));
         let calls = stop.into_iter().chain(role);

@@ -73,6 +73,8 @@ pub struct SealProgress {
     pub led: Option<(Moment, Duration)>,
     /// This primary may have been deposed. Renewed contact clears it, and so does the demotion.
     pub is_doubted: bool,
+    /// The last server that a doubt has suspended. Renewed contact clears it.
+    pub suspended: Option<PostmasterIdentity>,
     /// The needless failover that this member publishes.
     pub false_alarm: Option<FalseAlarm>,
     /// What has happened since the agent started.

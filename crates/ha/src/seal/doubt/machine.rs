@@ -15,6 +15,18 @@ impl Machine {
         self.read.written_sync.as_ref()
     }
 
+    /// Suspends the server of a primary that doubts, also if it has started since the doubt began.
+    pub(crate) fn suspend_if_doubted(&mut self, actions: &mut Vec<Action>) {
+        // If this agent dies, only the fence ends the suspension.
+        if self.memory.seal.is_doubted
+            && self.memory.fence == FenceState::Armed
+            && let Process::Running(postmaster) = self.server.process
+            && self.memory.seal.suspended.replace(postmaster) != Some(postmaster)
+        {
+            actions.push(Action::Suspend(postmaster));
+        }
+    }
+
     /// Records that this primary may have been deposed, or that it still leads. A primary that was deposed stays in doubt until its
     /// demotion.
     pub(crate) fn note_doubt(
@@ -30,6 +42,7 @@ impl Machine {
         }
         if !is_doubted {
             actions.push(Action::Resume);
+            self.memory.seal.suspended = None;
             // The last observation may be that of the suspended server.
             self.passes.rerun_requested = true;
         }
@@ -37,12 +50,6 @@ impl Machine {
             return;
         }
         self.memory.seal.is_doubted = is_doubted;
-        // If this agent dies, only the fence ends the suspension.
-        if let (true, Process::Running(postmaster), FenceState::Armed) =
-            (is_doubted, self.server.process, self.memory.fence)
-        {
-            actions.push(Action::Suspend(postmaster));
-        }
         let (level, text) = match is_doubted {
             true => (
                 LogLevel::Warning,

@@ -281,3 +281,26 @@ fn only_a_primary_that_still_leads_takes_its_addresses_again() {
         assert_eq!(roles(driver.step(Event::Doubted(false))), expected);
     }
 }
+
+#[test]
+fn a_server_that_starts_during_the_doubt_is_suspended_too() {
+    let mut driver = Driver::leading();
+    driver.machine.memory.fence = crate::FenceState::Armed;
+    let suspends = |actions: &[Action], server| {
+        let is_it = |it: &Action| matches!(it, Action::Suspend(id) if *id == server);
+        actions.iter().any(is_it)
+    };
+    assert!(suspends(
+        &driver.step(Event::Doubted(true)),
+        world::POSTMASTER
+    ));
+    let next = primacy_model::PostmasterIdentity {
+        pid: world::POSTMASTER.pid + 1,
+        ..world::POSTMASTER
+    };
+    driver
+        .machine
+        .saw_process(primacy_model::Process::Running(next));
+    assert!(suspends(&driver.step(Event::PostmasterChanged), next));
+    assert!(!suspends(&driver.step(Event::PostmasterChanged), next));
+}
