@@ -389,6 +389,9 @@ impl World {
 
     fn set_leader(&mut self, leader: Option<(NodeId, LeaseId)>) {
         let version = self.store.version();
+        if let Some(former) = &self.store.leader {
+            self.former_leader = Some((former.value, self.now()));
+        }
         self.store.leader = leader.map(|(value, lease)| Keyed {
             value,
             version,

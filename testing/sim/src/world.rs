@@ -96,6 +96,8 @@ pub(crate) struct World {
     pub(crate) returns: Returns,
     /// The leader that was replaced last because it was silent.
     pub(crate) deposed: Option<Deposed>,
+    /// The last member to lose the leader key, and when.
+    pub(crate) former_leader: Option<(NodeId, Instant)>,
     /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
     pub(crate) half_taken_over: Option<(NodeId, Version)>,
     /// When a watchdog device last reset a host.
@@ -172,6 +174,7 @@ impl World {
             alarms: Alarms::default(),
             returns: Returns::new(),
             deposed: None,
+            former_leader: None,
             half_taken_over: None,
             reset_at: None,
             chosen_at: None,

@@ -86,7 +86,11 @@ pub(crate) fn demoted(world: &mut World, node: NodeId, how: &str) {
     };
     let undisturbed = is_undisturbed(world, at, ttl);
     let leader = world.store.leader.as_ref().map(|leader| leader.value);
-    let others = leader.is_some_and(|leader| leader != node);
+    // The store may have refused the renewal just before the other member released the key.
+    let timeout = agent.machine.global().retry_timeout;
+    let former = (world.former_leader).filter(|(_, until)| *until + timeout >= at);
+    let mut holders = leader.into_iter().chain(former.map(|(holder, _)| holder));
+    let others = holders.any(|holder| holder != node);
     let named = world
         .store
         .sync
