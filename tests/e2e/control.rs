@@ -52,6 +52,25 @@ async fn reinitialize() -> Result<()> {
     let agent = &cluster.agents[cluster.others(leader)[0]];
     let relic = agent.data_dir().join("relic");
     std::fs::write(&relic, "of the old copy")?;
+
+    // No base backup can read this file, so the replica keeps its data.
+    let private = cluster.agents[leader].data_dir().join("saved.conf");
+    std::fs::write(&private, "")?;
+    std::fs::set_permissions(
+        &private,
+        std::os::unix::fs::PermissionsExt::from_mode(0o200),
+    )?;
+    let refused = cluster
+        .control(&["reinit", SCOPE, &agent.name, "--force"])
+        .await?;
+    let text = String::from_utf8_lossy(&refused.stdout);
+    ensure!(
+        text.starts_with("Failed") || text.contains("\nFailed"),
+        "{text}"
+    );
+    ensure!(text.contains("saved.conf") && relic.exists(), "{text}");
+    std::fs::remove_file(private)?;
+
     let printed = cluster
         .control_ok(&["reinit", SCOPE, &agent.name, "--force"])
         .await?;

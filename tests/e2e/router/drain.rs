@@ -29,6 +29,17 @@ async fn agents_serve_routers_and_report_them() -> Result<()> {
     let router = Router::start_minimal(&cluster, file).await?;
     router.wait_primary().await?;
 
+    // The leader restores what a hardening script takes from the router's role.
+    let revoke = r#"DROP OWNED BY "the ""router""""#;
+    sql::execute(leader.postgres_port, revoke).await?;
+    wait_until("the router's privileges", SOON, async || {
+        let query =
+            r#"SELECT has_table_privilege('the "router"', 'pg_hba_file_rules', 'SELECT')::text"#;
+        ensure!(sql::text(leader.postgres_port, query).await? == "true");
+        Ok(())
+    })
+    .await?;
+
     let listener = sql::connect(router.port, "listener").await?;
     listener.batch_execute("LISTEN news").await?;
     let port = router.port;

@@ -335,6 +335,14 @@ async fn readers_give_way_under_each_limit() -> Result<()> {
         reader.check("SELECT 1", "!was in a transaction").await?;
     }
 
+    // A `Parse` holds its locks until the `Sync`.
+    let mut reader = Wire::connect_as(router.read_port, "app", "postgres").await?;
+    reader.send(&["Ps|TABLE orders|||", "H"]).await?;
+    reader.read(b'1').await?;
+    migration
+        .check("ALTER TABLE orders ADD note text", "")
+        .await?;
+
     // Readers that cannot move are closed when the last connection is in use.
     let mut pinned = connect_many(router.read_port, "app", 20).await?;
     for reader in &mut pinned {
