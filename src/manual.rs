@@ -204,7 +204,7 @@ const OPERATOR: [Section; 3] = [
         entries: &[
             (
                 "0",
-                "The command ran. If members refused it, their responses are printed. With --strict-exit-codes, which only primacy has: the requested state holds.",
+                "With primacy, the requested state holds. With patronictl, the command ran, and the responses of members that refused it are printed.",
             ),
             ("1", "The command was refused, or aborted at a prompt."),
             ("2", "The command line is invalid."),

@@ -133,7 +133,8 @@ impl Context {
             && (options.is_set("strict-exit-codes")
                 || global.get_flag("strict-exit-codes")
                 || ClientConfig::from_local(&tree.clone().into())
-                    .is_ok_and(|it| it.ctl.strict_exit_codes));
+                    .ok()
+                    .is_none_or(|it| it.ctl.strict_exit_codes));
         Ok(Context {
             is_strict,
             shortfalls: Vec::new(),

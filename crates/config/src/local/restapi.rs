@@ -218,7 +218,7 @@ impl Ctl {
         Ok(Ctl {
             authentication,
             insecure: section.bool("insecure")?,
-            strict_exit_codes: section.bool("strict_exit_codes")?,
+            strict_exit_codes: section.optional_bool("strict_exit_codes")?.unwrap_or(true),
             cacert,
             certfile: section.text("certfile")?,
             keyfile: section.text("keyfile")?,

@@ -512,8 +512,8 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Primacy,
         sections: &[("ctl", "CTL_")],
         settings: settings! {
-            "strict_exit_codes" Bool, Is("false"), Live, Env =>
-                "With `true`, a `primacy` command exits with 0 only if the requested state has been reached. The option `--strict-exit-codes` has the same effect. `patronictl` ignores this setting.";
+            "strict_exit_codes" Bool, Is("true"), Live, Env =>
+                "With `true`, a `primacy` command exits with 0 only if the requested state has been reached. With `false`, it has Patroni's exit codes unless it gets the option `--strict-exit-codes`. `patronictl` always has Patroni's exit codes.";
         },
     },
     Group {

@@ -39,7 +39,7 @@ fn about(command: &str) -> Option<&'static str> {
 pub fn strict_option() -> Arg {
     flag(
         "strict-exit-codes",
-        "Exit with 0 only if the cluster has reached the requested state, as with the setting ctl.strict_exit_codes",
+        "Exit with 0 only if the cluster has reached the requested state, even if ctl.strict_exit_codes is false",
     )
 }
 

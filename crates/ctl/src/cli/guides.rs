@@ -69,7 +69,7 @@ pub(super) const TASKS: &[(&str, &[Guide])] = &[
     (
         "Change the leader",
         &[
-            Guide::of("switchover", &["--dry-run", "--max-downtime 5", "--candidate pg2 --force --strict-exit-codes"])
+            Guide::of("switchover", &["--dry-run", "--max-downtime 5", "--candidate pg2 --force"])
                 .danger("Writes stop until the new primary is promoted, and direct connections to the old primary end."),
             Guide::of("failover", &["--candidate pg2 --dry-run", "--candidate pg2"])
                 .danger("A failover loses the commits that the candidate has not received. If the leader is healthy, use `switchover`."),

@@ -64,13 +64,14 @@ async fn only_strict_exit_codes_show_whether_the_requested_state_holds() {
         for (program, option, setting, code) in [
             (Program::Primacy, "", "false", usual),
             (Program::Primacy, "--strict-exit-codes", "false", strict),
-            (Program::Primacy, "", "true", strict),
+            (Program::Primacy, "", "", strict),
             (Program::Patronictl, "", "true", usual),
         ] {
             let mut world = World::demo().await;
-            world
-                .variables
-                .insert("PATRONI_CTL_STRICT_EXIT_CODES".into(), setting.into());
+            if !setting.is_empty() {
+                let name = "PATRONI_CTL_STRICT_EXIT_CODES".into();
+                world.variables.insert(name, setting.into());
+            }
             world.report(json!({}));
             world.answer(status, body);
             let outcome = world
