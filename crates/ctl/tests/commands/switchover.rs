@@ -272,10 +272,10 @@ async fn only_consent_makes_an_asynchronous_candidate_synchronous() {
     let line = "switchover --leader pg0 --scheduled now --candidate";
     for (program, rest, typed, code, text) in [
         (patronictl, "pg2", "y\ny\n", 0, REFUSAL),
-        (primacy, "pg2", "y\n", 0, "Make all standbys synchronous"),
-        (primacy, "pg2", "y\nn\n", 0, "Make all standbys synchronous"),
-        (primacy, "pg2 --force", "y\n", 0, "With --make-synchronous"),
-        (primacy, "pg3", "y\ny\n", 0, "it has the tag nosync"),
+        (primacy, "pg2", "y\n", 1, "Make all standbys synchronous"),
+        (primacy, "pg2", "y\nn\n", 1, "Make all standbys synchronous"),
+        (primacy, "pg2 --force", "y\n", 1, "With --make-synchronous"),
+        (primacy, "pg3", "y\ny\n", 1, "it has the tag nosync"),
         (
             primacy,
             "pg3 --force --make-synchronous",

@@ -587,7 +587,8 @@ async fn a_switchover_succeeds_only_with_a_handover() {
         (0, Role::Primary, 503),
         (1, Role::Promoted, 202),
     ] {
-        let candidate = Bench::new(replica(), section()).await;
+        let named = replica().with(|it| it.name = "successor".into());
+        let candidate = Bench::new(named, section()).await;
         let bench = Bench::new(primary(), section()).await;
         let (store, deadline) = (&bench.store, Instant::now() + TEST_TIMEOUT);
         let (leader, successor) = (primary().name, "successor".into());
