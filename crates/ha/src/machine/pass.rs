@@ -518,8 +518,8 @@ impl Machine {
         if let Some(view) = &self.view
             && let Some(left) = hang::time_left(&self.situation(None, now, wall), view)
         {
-            // The probes are read at the end of an observation.
-            let delay = left
+            // The probes are read at the end of an observation, and may be one step behind.
+            let delay = (left + HANG_INTERVAL)
                 .saturating_sub(HUNG_OBSERVATION_TIMEOUT)
                 .max(HANG_INTERVAL);
             self.passes.next = self.passes.next.min(now + delay);

@@ -283,6 +283,7 @@ impl Server {
         let unanswered = names(probes);
         if names(before) != unanswered {
             match unanswered.is_empty() {
+                true if self.last_postmaster().is_none() || self.is_suspended() => {}
                 true => tracing::info!("PostgreSQL answers all probes again"),
                 false => tracing::warn!("PostgreSQL does not answer: {}", unanswered.join(", ")),
             }

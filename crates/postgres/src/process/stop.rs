@@ -246,8 +246,8 @@ impl Server {
             }
             StopMode::Smart | StopMode::Immediate => Vec::new(),
         };
-        // Our own session would keep a smart shutdown waiting. In a suspended server, a query may hold it, and it ends with all others.
-        if !self.is_suspended() {
+        // Our own session would keep a smart shutdown waiting. In a suspended or hung server, a query may hold it, and it ends with all others.
+        if !self.is_suspended() && request.mode != StopMode::Immediate {
             self.close_session(Instant::now() + STEP_TIMEOUT).await;
         }
         self.signal_stop(identity, request.mode.signal())?;
