@@ -30,6 +30,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to fetch a WAL segment from a distant archive.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum time for two trial starts of PostgreSQL on a busy host.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
 const TOO_SLOW: &str = "the tests did not end in time";
 
 impl Api {
@@ -124,8 +127,13 @@ impl Api {
         let rejection = match &self.server {
             Some(server) => {
                 let values = parameters.iter().map(|(name, it)| (name, python_str(it)));
-                let deadline = Instant::now() + STEP_TIMEOUT;
-                server.rejection_of(&Vec::from_iter(values), deadline).await
+                let (values, deadline) = (Vec::from_iter(values), Instant::now() + START_TIMEOUT);
+                match server.rejection_of(&values, deadline).await {
+                    Ok(rejection) => rejection,
+                    Err(_) if Instant::now() >= deadline => return None,
+                    // A member without data cannot try a start.
+                    Err(_) => None,
+                }
             }
             None => None,
         };

@@ -1,5 +1,7 @@
 //! Changes the cluster's configuration.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use itertools::Itertools;
 use primacy_config::{Map, problems};
@@ -11,6 +13,9 @@ use primacy_model::{Cluster, DynamicConfig, Version, chain};
 use super::{Outcome, Status, config, pause};
 use crate::observe::facts::{RESPONSE_TIMEOUT, request_tests};
 use crate::{Error, Remote, Target};
+
+/// Maximum time for the leader to try new parameters. The others get less, so that a member that is down delays no change for long.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
 
 const CONCURRENT_CHANGES: &str = "Config modification aborted due to concurrent changes";
 
@@ -45,7 +50,14 @@ pub async fn review(
     refuse(&Vec::from_iter(mistakes.into_iter().map(|it| it.0)))?;
     let changed = changed_parameters(stored, edited);
     if !changed.is_empty() {
-        let results = try_parameters(remote, cluster, changed).await;
+        let (results, failures): (Vec<_>, Vec<_>) =
+            (try_parameters(remote, cluster, changed).await.into_iter()).partition_result();
+        if wrong_values == WrongValues::Refuse && results.is_empty() && !failures.is_empty() {
+            warnings.push(format!(
+                "no member could test whether PostgreSQL accepts these parameters: {}. Run `primacy check` after the change",
+                failures[0]
+            ));
+        }
         let rejections = Vec::from_iter(results.iter().filter_map(|it| it.obstacle.clone()));
         refuse(&rejections)?;
         warnings.extend(rejections);
@@ -147,15 +159,21 @@ fn changed_parameters(old: &Map, new: &Map) -> Map {
 }
 
 /// Asks each member whether its server accepts these parameters, and whether `ALTER SYSTEM` or its own file overrides them.
-async fn try_parameters(remote: &Remote, cluster: &Cluster, parameters: Map) -> Vec<TrialResults> {
+async fn try_parameters(
+    remote: &Remote,
+    cluster: &Cluster,
+    parameters: Map,
+) -> Vec<Result<TrialResults, String>> {
     let body = CheckBody::Parameters { parameters };
-    let requests = cluster
-        .members
-        .iter()
-        .map(|it| request_tests::<TrialResults>(remote, it, &body, RESPONSE_TIMEOUT));
-    join_all(requests)
-        .await
-        .into_iter()
-        .filter_map(|it| it.ok()?)
+    let requests = cluster.members.iter().map(|it| {
+        let timeout = match cluster.is_led_by(&it.name) {
+            true => LEADER_TIMEOUT,
+            false => RESPONSE_TIMEOUT,
+        };
+        request_tests(remote, it, &body, timeout)
+    });
+    let results = join_all(requests).await.into_iter();
+    results
+        .filter_map(Result::transpose)
         .collect()
 }

@@ -83,7 +83,7 @@ impl Server {
         &self,
         values: &[(&str, String)],
         deadline: Instant,
-    ) -> Option<String> {
+    ) -> Result<Option<String>, Error> {
         // Files may be put in place after the change, and the trial would look for them in its own directory.
         let needs_no_file = |name: &str| {
             let name = name.to_ascii_lowercase();
@@ -92,14 +92,16 @@ impl Server {
         let values = values.iter().filter(|(name, _)| needs_no_file(name));
         let values = Vec::from_iter(values.map(|(name, value)| format!("{name}={value}")));
         if values.is_empty() {
-            return None;
+            return Ok(None);
         }
         let error = async |values| {
             let log = self.run_trial(false, values, deadline).await;
             log.map(|it| certain_error(&it, u64::MAX))
         };
-        let rejection = error(values).await.ok()??;
-        error(Vec::new()).await.ok()?.is_none().then_some(rejection)
+        Ok(match error(values).await? {
+            Some(rejection) => error(Vec::new()).await?.is_none().then_some(rejection),
+            None => None,
+        })
     }
 
     /// Returns the log of the trial. The settings that isolate it take precedence over `overrides`.
