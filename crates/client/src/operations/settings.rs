@@ -173,7 +173,5 @@ async fn try_parameters(
         request_tests(remote, it, &body, timeout)
     });
     let results = join_all(requests).await.into_iter();
-    results
-        .filter_map(Result::transpose)
-        .collect()
+    results.filter_map(Result::transpose).collect()
 }

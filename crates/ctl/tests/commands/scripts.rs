@@ -195,7 +195,9 @@ async fn the_site_of_a_failover_limits_the_candidates() {
     world.member("pg2", json!({"site": "b"})).await;
     run(&world, "failover --force --site b", 1).await;
     run(&world, "failover --force --site b --candidate pg1", 1).await;
-    world.member("pg2", json!({"site": "b", "role": "primary"})).await;
+    world
+        .member("pg2", json!({"site": "b", "role": "primary"}))
+        .await;
     world.answer(200, "done");
     world.then("leader", "pg2");
     run(&world, "failover --force --site b --candidate pg2", 0).await;

@@ -261,7 +261,7 @@ async fn switchover_that_a_member_does_not_know_becomes_a_failover() {
 #[tokio::test]
 async fn only_consent_makes_an_asynchronous_candidate_synchronous() {
     const REFUSAL: &str = "candidate name does not match with sync_standby";
-    let world = World::demo().await;
+    let mut world = World::demo().await;
     let config = r#"{"synchronous_mode":true}"#;
     let streaming = json!({"replication_state": "streaming"});
     world.member("pg2", streaming).await;
@@ -297,7 +297,9 @@ async fn only_consent_makes_an_asynchronous_candidate_synchronous() {
         assert_eq!(world.get("config").await.unwrap(), config);
     }
 
-    // The setting is restored whatever happens after the consent.
+    // The setting is restored whatever happens after the consent. The leader key of this store never changes.
+    let strict = "PATRONI_CTL_STRICT_EXIT_CODES".into();
+    world.variables.insert(strict, "false".into());
     let sync = r#"{"leader":"pg0","sync_standby":"pg1,pg2"}"#;
     world.put("sync", sync).await;
     let line = format!("{line} pg2");

@@ -13,7 +13,16 @@ use crate::{CommandError, Conninfo, Error, LoginRole, MIN_MAJOR, OperationLimit,
 /// Levels of the data directory that are searched. People leave files there, whereas the millions below are PostgreSQL's own.
 const SEARCH_DEPTH: usize = 2;
 /// Directories whose content `pg_basebackup` omits. The first two may be mount points, with a `lost+found` that belongs to root.
-const UNCOPIED: [&str; 8] = ["pg_wal", "pg_stat_tmp", "pg_replslot", "pg_dynshmem", "pg_notify", "pg_serial", "pg_snapshots", "pg_subtrans"];
+const UNCOPIED: [&str; 8] = [
+    "pg_wal",
+    "pg_stat_tmp",
+    "pg_replslot",
+    "pg_dynshmem",
+    "pg_notify",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_subtrans",
+];
 
 /// Maximum time to test the files of tables. A check must stay quick, so a very large catalog is tested in part.
 const TABLES_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
@@ -229,7 +238,13 @@ fn unreadable(directory: &Path, depth: usize) -> Option<PathBuf> {
             );
             match access(&path, Access::READ_OK) {
                 // No copy opens temporary files or their directories.
-                _ if entry.file_name().as_encoded_bytes().starts_with(b"pgsql_tmp") => None,
+                _ if entry
+                    .file_name()
+                    .as_encoded_bytes()
+                    .starts_with(b"pgsql_tmp") =>
+                {
+                    None
+                }
                 Err(rustix::io::Errno::ACCESS) => Some(path),
                 _ if UNCOPIED.iter().any(|it| entry.file_name() == *it) => None,
                 _ if kind.is_dir() && depth > 1 => unreadable(&path, depth - 1),
