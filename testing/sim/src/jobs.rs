@@ -337,15 +337,16 @@ impl World {
         self.servers[node].disk.half_rewound = true;
         self.later(run, takes / 2, move |world| {
             let differs = world.pg_rewind_finds(node, source.node);
-            if world.source(node, source.node) == Some(source) && differs {
+            let is_reached = world.source(node, source.node) == Some(source);
+            if is_reached && differs {
                 invariants::last_copy::rewound(world, node, source.node);
                 return world.later(run, takes / 2, move |world| world.rewound(run, source));
             }
             world.servers[node].disk.half_rewound = false;
-            let report = match differs {
-                true => JobReport::RewindLater("the source cannot be reached".into()),
-                false if world.is_part_of(node, source.node) => JobReport::Done,
-                false => {
+            let report = match is_reached {
+                false => JobReport::RewindLater("the source cannot be reached".into()),
+                true if world.is_part_of(node, source.node) => JobReport::Done,
+                true => {
                     let text = "no rewind required, and yet the WAL differs";
                     JobReport::RewindFailed(text.into())
                 }
