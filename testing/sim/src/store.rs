@@ -513,12 +513,13 @@ impl World {
         let lease = leader.lease.and_then(|lease| self.store.leases.get(&lease));
         let agent = self.nodes[leader.value].agent.as_ref();
         let timeout = agent.map(|it| it.verifier.silence_timeout);
-        self.deposed = lease.map(|lease| Deposed {
+        let deposed = lease.map(|lease| Deposed {
             node: leader.value,
             at: self.now(),
             silence_timeout: timeout.unwrap_or_default(),
             until: lease.expires,
         });
+        self.deposed.extend(deposed.map(|it| (it.node, it)));
     }
 
     pub(crate) fn delete_leader(&mut self, node: NodeId) {

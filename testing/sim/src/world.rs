@@ -4,6 +4,7 @@
 //! gives the same events.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
@@ -94,8 +95,8 @@ pub(crate) struct World {
     pub(crate) request_late_at: Instant,
     pub(crate) alarms: Alarms,
     pub(crate) returns: Returns,
-    /// The leader that was replaced last because it was silent.
-    pub(crate) deposed: Option<Deposed>,
+    /// The last time that each leader was replaced because it was silent.
+    pub(crate) deposed: BTreeMap<NodeId, Deposed>,
     /// The last member to lose the leader key, and when.
     pub(crate) former_leader: Option<(NodeId, Instant)>,
     /// The candidate that last made the first of two writes, and the version of the leader key that it may still replace.
@@ -173,7 +174,7 @@ impl World {
             request_late_at: Duration::ZERO,
             alarms: Alarms::default(),
             returns: Returns::new(),
-            deposed: None,
+            deposed: BTreeMap::new(),
             former_leader: None,
             half_taken_over: None,
             reset_at: None,

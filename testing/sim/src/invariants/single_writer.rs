@@ -34,12 +34,14 @@ pub(crate) struct Deposed {
 
 /// Returns the takeover that has deposed this node, if its lease has not expired.
 pub(crate) fn deposed(world: &World, node: NodeId) -> Option<Deposed> {
-    (world.deposed).filter(|it| it.node == node && world.now() < it.until)
+    let deposed = world.deposed.get(&node).copied();
+    deposed.filter(|it| world.now() < it.until)
 }
 
 /// Records why `node` may take the leader lock beside a primary in maintenance mode. `is_takeover` says that the leader is silent.
 pub(crate) fn leader_taken(world: &mut World, node: NodeId, is_takeover: bool) {
     world.nodes[node].replaced_in_pause = None;
+    world.deposed.remove(&node);
     for other in (0..world.nodes.len()).filter(|other| *other != node) {
         let server = &world.servers[other];
         if server.running.is_none()
@@ -95,7 +97,7 @@ pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, wait
     });
     let is_left_running = is_replaced
         && waited.is_none()
-        && world.deposed.is_some_and(|it| it.node == node)
+        && world.deposed.contains_key(&node)
         && world.takes_for_paused(node);
     let why = why.or(is_left_running.then_some(
         "an unconfirmed commit of a deposed leader that maintenance mode keeps running",
