@@ -130,7 +130,9 @@ fn why_not_suspended(world: &World, deposed: Deposed) -> Option<&'static str> {
     let was_frozen = since(notice).any(|(node, what)| {
         node == deposed.node && matches!(what, What::FreezeAgent | What::SuspendNode)
     });
-    let is_late = since(notice + LATE_MESSAGE).any(|(_, what)| what.delays_messages());
+    // A member that has not heard of the takeover still sends its pulses to the deposed leader.
+    let is_late = since(notice + LATE_MESSAGE)
+        .any(|(_, what)| what.delays_messages() || matches!(what, What::StoreLosesAnswers(_)));
     super::first([
         (
             world.now() < deposed.at + notice,
