@@ -262,6 +262,8 @@ pub(super) async fn control(cluster: &TestCluster, program: &Path, line: &str) -
     let mut command = cluster.scratch().command(program);
     command.arg("-c").arg(&cluster.agents[0].config);
     command.args(line.split(' '));
+    // The changelog gives this step for scripts that depend on the former exit codes.
+    command.env("PATRONI_CTL_STRICT_EXIT_CODES", "false");
     output(command).await
 }
 
