@@ -131,8 +131,10 @@ fn why_not_suspended(world: &World, deposed: Deposed) -> Option<&'static str> {
         node == deposed.node && matches!(what, What::FreezeAgent | What::SuspendNode)
     });
     // A member that has not heard of the takeover still sends its pulses to the deposed leader.
-    let is_late = since(notice + LATE_MESSAGE)
-        .any(|(_, what)| what.delays_messages() || matches!(what, What::StoreLosesAnswers(_)));
+    let is_late = since(notice + LATE_MESSAGE).any(|(_, what)| {
+        what.delays_messages()
+            || matches!(what, What::StoreLosesAnswers(_) | What::AnswersOfStoreLate)
+    });
     super::first([
         (
             world.now() < deposed.at + notice,
