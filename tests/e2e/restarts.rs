@@ -107,7 +107,9 @@ async fn a_value_that_postgresql_cannot_start_with_stops_no_member() -> Result<(
     // The first replica refuses with the reason, and no server is stopped.
     let postmaster = |member: usize| cluster.agents[member].postmaster_pid();
     let before: Vec<_> = (0..cluster.agents.len()).map(postmaster).collect();
-    let printed = cluster.control_ok(&["restart", SCOPE, "--force"]).await?;
+    let refused = cluster.control(&["restart", SCOPE, "--force"]).await?;
+    ensure!(refused.status.code() == Some(1), "{refused:?}");
+    let printed = String::from_utf8(refused.stdout)?;
     ensure!(
         printed.contains("could not access file \"nosuch\"") && printed.contains("Not restarted: "),
         "{printed}"

@@ -32,7 +32,7 @@ async fn left_by(commit: &str) -> Result<Kept> {
     let standby = 3 - leader - kept.member;
     upgrade_member(cluster, standby, false).await?;
     wait_until("the switchover", TEST_TIMEOUT, async || {
-        // The leader may not have read its new synchronous standby yet. Its refusal has the exit status 0.
+        // The leader may not have read its new synchronous standby yet.
         let output = cluster.control_ok(&["switchover", "--force"]).await?;
         ensure!(!output.contains("Switchover failed"), "{output}");
         Ok(())
