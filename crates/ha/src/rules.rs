@@ -721,7 +721,7 @@ rules! {
         remedy: "Disable the distribution's service for PostgreSQL. `primacy check` names it.",
     }
     StartForeignStop = "start.foreign-stop" {
-        condition: "If another program has told PostgreSQL to stop, the agent turns that into a fast shutdown, except in a pause.",
+        condition: "If another program has begun to stop PostgreSQL, the agent turns that into a fast shutdown, except in a pause.",
         reason: "A smart shutdown refuses all logins for as long as one session stays open.",
         remedy: "To stop PostgreSQL for longer, run `primacy pause` first, and use a fast shutdown.",
     }

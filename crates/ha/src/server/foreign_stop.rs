@@ -18,7 +18,7 @@ pub(crate) fn decide(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     }
     why.record(
         Rule::StartForeignStop,
-        "another program has told PostgreSQL to stop, and it refuses new sessions",
+        "another program has begun to stop PostgreSQL, and it refuses new sessions",
     );
     why.summary("completing the shutdown of PostgreSQL");
     Some(Step::Local(LocalStep::HastenStop(server)))

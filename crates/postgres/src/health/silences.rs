@@ -1,6 +1,6 @@
 //! The clock of a hang: for how long the oldest request of each probe has been unanswered.
 //!
-//! The clock advances only when it is told to, so a frozen agent or a suspended host does not make the server appear hung.
+//! Only a running agent advances the clock, so a frozen agent or a suspended host does not make the server appear hung.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Another program has told PostgreSQL to stop.
+//! Another program has begun to stop PostgreSQL.
 
 use crate::tests::world::{POSTMASTER, World};
 use crate::{LocalStep, Rule, Step};
