@@ -7,7 +7,7 @@
 //!
 //! - Crash recovery writes WAL, and would hide a small loss. So the files are measured before it, and a finding outlasts them.
 //! - The loss of WAL that was not published yet remains unnoticed while no standby responds. `rewind/gate.rs` then keeps their data.
-//! - An operator overrides the rule with a failover to the member, a point-in-time restore, or a pause.
+//! - An operator overrides the rule with a failover to the member, a point-in-time restore, or a manual start in a pause.
 
 mod machine;
 pub(crate) mod state;

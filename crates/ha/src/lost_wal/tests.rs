@@ -332,3 +332,26 @@ fn divergence_newer_copy_is_kept_only_if_the_leader_wrote_it() {
     );
     assert!(cites(&driver, Rule::DivergenceNewerCopy));
 }
+
+#[test]
+fn data_lost_wal_is_restarted_as_a_standby_in_a_pause() {
+    for (end, is_standby) in [(POSITION, false), (EARLIER, true)] {
+        let mut world = returned(end);
+        let config = world.cluster.config.as_mut().expect("a configuration");
+        config.value.insert("pause".into(), true.into());
+        let mut driver = Driver::starting(world);
+        driver.rest();
+        let actions = driver.step(crate::Event::Operator(crate::OperatorRequest::Restart {
+            id: 1,
+            role: None,
+            below_version: None,
+            pending: false,
+            timeout: None,
+        }));
+        driver.finish(actions);
+        assert!(driver.saw(|it| matches!(
+            it,
+            Action::StartJob(Job::Restart { upstream, .. }) if upstream.is_some() == is_standby
+        )));
+    }
+}

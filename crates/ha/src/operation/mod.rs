@@ -123,7 +123,7 @@ pub(crate) fn time_limit(s: &Situation<'_>) -> Duration {
 }
 
 /// Returns whether the server restarts as a primary in pause. A running primary does, even without the lock. A manually stopped one does
-/// too, unless another member leads or has led since.
+/// too, unless another member leads or has led since, or its disk has lost WAL.
 fn is_primary_in_pause(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let control = s.server.control.as_ref();
     let timeline = control.and_then(|control| control.checkpoint_timeline);
@@ -133,6 +133,7 @@ fn is_primary_in_pause(s: &Situation<'_>, cluster: &Cluster) -> bool {
         && s.server.data_directory == DataDirectory::Valid
         && !s.server.recovery_signal
         && s.memory.demotion.is_none()
+        && s.memory.own_wal.lost().is_none()
         && (cluster.leader.is_none() || cluster.is_led_by(s.me()))
         && timeline >= newest;
     s.global.pause && (s.is_primary() || stopped_primary)
