@@ -264,8 +264,12 @@ impl Machine {
 
     /// Returns whether this standby streams the leader's timeline.
     fn streams_from(&self, leader: &Member, wal: &WalStatus) -> bool {
-        let cascades = self.local.tags.replicatefrom().is_some();
         wal.receiver.as_ref().is_some_and(|receiver| {
+            // The member in `replicatefrom` may be a lost primary, whose timeline only has the same number.
+            let is_relay =
+                |it: &Member| it.data.role == Some(Role::Replica) && comes_from(receiver, it);
+            let cascades = self.local.tags.replicatefrom().is_some()
+                && self.view.iter().flat_map(|it| &it.members).any(is_relay);
             receiver.status == "streaming"
                 && receiver.timeline.is_some()
                 && receiver.timeline == leader.data.timeline
