@@ -5,7 +5,7 @@ use primacy_model::Process;
 use crate::decision::{Decision, DemotionMode, Exit, Step};
 use crate::leader::{demotion, repair};
 use crate::lease::state::Lease;
-use crate::lease::{deposed_before_pause, lost_lease, promotion_without_lock, unreachable_store};
+use crate::lease::{deposed, lost_lease, promotion_without_lock, unreachable_store};
 use crate::operation::shutdown;
 use crate::race::new_store;
 use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
@@ -109,7 +109,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if !owner && let Some(step) = promotion_without_lock(s, cluster, why) {
         return Ok(step);
     }
-    if !owner && let Some(step) = deposed_before_pause(s, cluster, why) {
+    if !owner && let Some(step) = deposed(s, cluster, why) {
         return Ok(step);
     }
     // A standby leader needs WAL too, and no promotion ends its seal.

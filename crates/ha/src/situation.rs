@@ -257,6 +257,13 @@ impl<'a> Situation<'a> {
         }
     }
 
+    /// Returns whether the standbys have replaced this primary, which still runs.
+    pub(crate) fn is_deposed(&self, cluster: &Cluster) -> bool {
+        self.memory.seal.is_doubted
+            && self.server.process.is_alive()
+            && crate::Doubt::has_successor(self.me(), cluster)
+    }
+
     /// Returns whether the server is a standby that runs and accepts no connections. It may need WAL from its upstream first.
     pub(crate) fn is_closed_standby(&self) -> bool {
         self.memory.is_closed_standby(self.server)

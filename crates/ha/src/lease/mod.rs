@@ -19,7 +19,6 @@ use crate::decision::{DemotionMode, Job, Step};
 use crate::leader::demotion::demote;
 use crate::reasons::Reasons;
 use crate::rules::Rule;
-use crate::seal::Doubt;
 use crate::situation::Situation;
 use crate::{failsafe, slots, upgrade};
 
@@ -137,22 +136,14 @@ pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
     Some(demote(s, DemotionMode::Offline))
 }
 
-/// Demotes a primary that was deposed before a pause began. It would stay suspended, and the next agent would resume it.
-pub(crate) fn deposed_before_pause(
-    s: &Situation<'_>,
-    cluster: &Cluster,
-    why: &mut Reasons,
-) -> Option<Step> {
-    if !s.global.pause
-        || !s.memory.seal.is_doubted
-        || !s.server.process.is_alive()
-        || !Doubt::has_successor(s.me(), cluster)
-    {
+/// Demotes a primary that was deposed, also if a pause has begun since. It would stay suspended, and the next agent would resume it.
+pub(crate) fn deposed(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+    if !s.is_deposed(cluster) {
         return None;
     }
     why.record(
         Rule::FollowDemote,
-        "another member took over before maintenance mode began, while this primary was cut off",
+        "another member has taken over while this primary did not respond",
     );
     why.summary("demoting self because i do not have the lock and i was a leader");
     Some(demote(s, DemotionMode::ImmediateNoLock))

@@ -163,6 +163,7 @@ impl Machine {
                             .regained_at
                             .is_some_and(|at| at >= self.read.sent_at));
                 if !cluster.is_led_by(&self.local.name) && !kept {
+                    self.note_takeover(&cluster);
                     self.lease = Lease::None;
                 }
                 self.heartbeat.acquisition_unverified = false;

@@ -145,6 +145,8 @@ pub(crate) fn leave_sync(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons
         && cluster.leader.is_some()
         && !cluster.is_led_by(s.me())
         && cluster.sync.has_standby(s.me())
+        // A takeover leaves the deposed primary in `/sync`.
+        && !s.is_primary()
         && s.server.process.is_alive();
     if !concerned {
         return None;

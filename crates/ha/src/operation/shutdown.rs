@@ -47,7 +47,8 @@ pub(crate) fn decide(
     // Clients wait for the next leader meanwhile.
     let stuck =
         (cluster.filter(|it| it.is_led_by(s.me()))).and_then(|it| hang::stop_is_stuck(s, it));
-    let is_stuck = stuck.is_some();
+    // A deposed primary is suspended, and would not complete a checkpoint.
+    let is_stuck = stuck.is_some() || cluster.is_some_and(|it| s.is_deposed(it));
     if let Some(problem) = stuck {
         why.record(Rule::HangStuckStop, problem);
     }

@@ -70,6 +70,31 @@ fn a_primary_that_was_deposed_before_the_pause_is_stopped() {
 }
 
 #[test]
+fn a_primary_that_finds_its_successor_is_suspended_before_it_is_observed() {
+    for is_shutting_down in [false, true] {
+        let mut driver = Driver::leading();
+        driver.cluster = World::of("pg1").sync("pg2", &["pg1"]).cluster;
+        driver.cluster.leader = Some(world::leader("pg2"));
+        let mut actions = driver.step(Event::StoreChanged(crate::StoreKey::Unknown));
+        actions.retain(|it| matches!(it, Action::Observe { .. }));
+        actions.extend(driver.step(Event::ClusterRead(Ok(driver.cluster.clone()))));
+        assert!(driver.saw(|it| matches!(it, Action::Suspend(_))));
+        if is_shutting_down {
+            actions.extend(driver.step(Event::Shutdown));
+        }
+        driver.finish(actions);
+        assert!(driver.saw(|it| matches!(
+            it,
+            Action::StartJob(Job::Stop {
+                mode: crate::StopMode::Immediate,
+                checkpoint: false,
+                ..
+            })
+        )));
+    }
+}
+
+#[test]
 fn lease_lost_in_a_paused_cluster_stops_nothing() {
     let mut driver = paused(Driver::leading());
     driver.cluster.leader = Some(world::leader("pg2"));

@@ -1,11 +1,11 @@
 //! Keeps clients away from a primary for as long as it doubts.
 
 use jiff::Timestamp;
-use primacy_model::{JournalKind, Process, SyncState};
+use primacy_model::{Cluster, JournalKind, Process, SyncState};
 
 use super::Doubt;
 use crate::decision::LogLevel;
-use crate::lease::state::FenceState;
+use crate::lease::state::{FenceState, Lease};
 use crate::machine::{Action, Machine};
 use crate::time::Moment;
 
@@ -25,6 +25,15 @@ impl Machine {
         {
             actions.push(Action::Suspend(postmaster));
         }
+    }
+
+    /// Puts a leader in doubt that finds its lock taken over. Its stop needs an observation first, which a slow server delays.
+    pub(crate) fn note_takeover(&mut self, cluster: &Cluster) {
+        let successor = cluster.leader_name();
+        self.memory.seal.is_doubted |= self.lease != Lease::None
+            && self.memory.role.accepts_writes()
+            && !self.global.pause
+            && successor.is_some_and(|it| cluster.sync.has_leader(it));
     }
 
     /// Records that this primary may have been deposed, or that it still leads. A primary that was deposed stays in doubt until its
