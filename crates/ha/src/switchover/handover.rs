@@ -8,7 +8,7 @@
 //! 3. If the successor fails now, a member without that position leaves the lock to the former leader.
 //!
 //! A request can be withdrawn until PostgreSQL gets its signal. After that, the leader takes these steps whatever happens to the request,
-//! to maintenance mode, or to its own service. Only a request for a failover replaces them.
+//! to maintenance mode, or to its own service. Only a request for a failover replaces them. A new agent continues them (`machine.rs`).
 //!
 //! A free lock beside a request without the position shows that the leader was lost. The request is then dropped, and a failover follows.
 
@@ -241,7 +241,7 @@ pub(crate) fn decide(
 }
 
 /// Returns the request for a switchover from this leader, if it is due.
-fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
+pub(super) fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
     let request = cluster.failover.as_ref();
     request.filter(|it| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it))
 }

@@ -3,6 +3,7 @@
 pub(crate) mod candidates;
 pub(crate) mod catch_up;
 pub(crate) mod handover;
+pub(crate) mod machine;
 pub(crate) mod successor;
 #[cfg(test)]
 mod tests;

@@ -390,3 +390,31 @@ fn a_lagging_standby_waits_for_the_former_leader_if_the_successor_gives_up() {
         assert_eq!(acquires(&world), !waits, "{last_holder} {end} {seconds}");
     }
 }
+
+#[test]
+fn a_new_agent_completes_the_handover() {
+    use crate::tests::driver::{Driver, step_of};
+
+    for (pause, candidate) in [(false, None), (false, Some("pg2")), (true, Some("pg2"))] {
+        let world = World::of("pg1").stopped(ControlState::ShutDown);
+        let mut world =
+            (world.failover(Some("pg1"), candidate)).peers(&[("pg2", Some(END.0)), ("pg3", None)]);
+        world.cluster.members.retain(|it| it.name != "pg3");
+        let config = world.cluster.config.as_mut().expect("a configuration");
+        config.value.insert("pause".into(), pause.into());
+        let mut driver = Driver::starting(world);
+        let mut queue = driver.step(crate::Event::Tick);
+        let first = loop {
+            let action = queue.remove(0);
+            assert!(!matches!(action, crate::Action::StartJob(_)), "{action:?}");
+            if let Some(step) = step_of(&action) {
+                break step;
+            }
+            let event = driver.answer(&action);
+            queue.extend(event.into_iter().flat_map(|it| driver.step(it)));
+        };
+        let request = written(first);
+        assert_eq!(request.candidate, Some("pg2".into()));
+        assert!(request.handed_over_at.is_some());
+    }
+}
