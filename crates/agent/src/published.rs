@@ -78,6 +78,8 @@ pub struct StatusSnapshot {
     pub job: Option<String>,
     /// The watchdog is required but unusable.
     pub watchdog_failed: bool,
+    /// `pre_promote` has failed less than `ttl` ago.
+    pub pre_promote_failed: bool,
     /// `armed`, `fired`, or `failed`; `None` while the fence is disarmed.
     pub fence: Option<&'static str>,
     /// The version of `/sync` for which this member refuses WAL.

@@ -15,10 +15,7 @@ use crate::watchdog;
 
 /// Returns every reason why this member may not be promoted, in the order in which the race reports them.
 pub(crate) fn obstacles(s: &Situation<'_>) -> impl Iterator<Item = Reason> + use<> {
-    let pre_promote = s.memory.promotion.pre_promote_failed_at;
-    let pre_promote = pre_promote
-        .map(|at| s.now.since(at))
-        .filter(|ago| *ago < s.global.ttl);
+    let pre_promote = s.memory.promotion.pre_promote_failure(s.now, s.global.ttl);
     [
         pre_promote.map(|ago| {
             let (ago, ttl) = (ago.as_secs_f64(), s.global.ttl.as_secs());

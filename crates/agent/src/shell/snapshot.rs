@@ -74,6 +74,9 @@ impl Shell {
                 scheduled_restart: memory.scheduled_restart.clone(),
                 job: machine.job().map(|job| job.job.name()),
                 watchdog_failed: machine.watchdog_failed(clock::now()),
+                pre_promote_failed: (memory.promotion)
+                    .pre_promote_failure(clock::now(), global.ttl)
+                    .is_some(),
                 fence: memory.fence.published_name(),
                 sealed: memory.seal.promise.as_ref().map(|seal| seal.version),
                 leader_silent_since: silence.map(|silence| clock::instant(silence.since)),

@@ -298,6 +298,7 @@ fn first_snapshot(configuration: &Configuration, observation: Observation) -> St
         scheduled_restart: None,
         job: None,
         watchdog_failed: false,
+        pre_promote_failed: false,
         fence: None,
         sealed: None,
         leader_silent_since: None,

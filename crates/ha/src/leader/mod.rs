@@ -62,15 +62,14 @@ pub(crate) fn decide(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) ->
     if let Some(step) = watchdog::before_leading(s, why) {
         return Ok(step);
     }
-    if let Some(at) = s.memory.promotion.pre_promote_failed_at
+    if let Some(ago) = s.memory.promotion.pre_promote_failure(s.now, s.global.ttl)
         && !primary
-        && s.now.since(at) < s.global.ttl
     {
         why.record(
             Rule::LeaderPrePromoteFailed,
             format!(
                 "pre_promote failed {:.0} s ago, less than ttl {} s",
-                s.now.since(at).as_secs_f64(),
+                ago.as_secs_f64(),
                 s.global.ttl.as_secs()
             ),
         );

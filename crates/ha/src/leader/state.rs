@@ -1,5 +1,7 @@
 //! The progress of a promotion and of a demotion.
 
+use std::time::Duration;
+
 use primacy_model::Timeline;
 
 use crate::decision::DemotionMode;
@@ -36,4 +38,11 @@ pub struct PromotionProgress {
     pub history_done: Option<Timeline>,
     /// When the last write of `/history` failed.
     pub history_failed_at: Option<Moment>,
+}
+
+impl PromotionProgress {
+    /// Returns the time since a failure of `pre_promote`, for as long as it keeps this member from leading.
+    pub fn pre_promote_failure(&self, now: Moment, ttl: Duration) -> Option<Duration> {
+        Some(now.since(self.pre_promote_failed_at?)).filter(|ago| *ago < ttl)
+    }
 }

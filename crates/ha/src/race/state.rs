@@ -34,6 +34,10 @@ pub struct PeerReport {
     pub watchdog_failed: bool,
     /// The member has made a failsafe promise, or remains the primary because of such promises.
     pub failsafe_active: bool,
+    /// `pre_promote` has failed less than `ttl` ago, so the member takes no lock.
+    pub pre_promote_failed: bool,
+    /// The member has read a request in `/failover`. Patroni does not report that.
+    pub has_read_request: bool,
 }
 
 impl PeerReport {
@@ -55,6 +59,8 @@ impl PeerReport {
             tags: status.tags.clone(),
             watchdog_failed: status.watchdog_failed,
             failsafe_active: status.failsafe_mode_is_active,
+            pre_promote_failed: status.pre_promote_failed,
+            has_read_request: status.failover_requested,
         })
     }
 }

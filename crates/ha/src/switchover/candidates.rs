@@ -158,6 +158,13 @@ fn is_able(
         );
         return false;
     }
+    if peer.pre_promote_failed {
+        why.record(
+            Rule::SwitchoverPeerIneligible,
+            format!("pre_promote has failed on {name} less than ttl ago"),
+        );
+        return false;
+    }
     if let (Some(theirs), Some(mine)) = (peer.timeline, s.memory.last_timeline)
         && theirs < mine
     {

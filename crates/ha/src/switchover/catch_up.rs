@@ -25,7 +25,7 @@ const TAIL_TIMEOUT: Duration = Duration::from_secs(600);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time to wait for a candidate that confirms no WAL, or has stopped responding. A slow disk delays it for less.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for which a member that confirms no WAL remains the successor, if there is another one.
+/// Maximum time for which a member that confirms no WAL, or does not read the request, remains the successor, if there is another one.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between the first two passes. A healthy standby of a busy primary confirms WAL within it.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -68,6 +68,8 @@ pub struct CatchUp {
 pub(super) enum Verdict {
     Ready,
     Wait(SwitchoverWait),
+    /// The successor has not read the request yet, so it may be cut off from the store.
+    Unread(MemberName),
     /// Further waiting gains nothing, for this reason.
     Futile(String),
     Refuse(String),
@@ -137,8 +139,17 @@ impl CatchUp {
                 .or_insert_with(|| Progress::new(s.now))
                 .observe(name, report, s.wal(), s.now);
         }
-        let is_stalled =
-            |name: &MemberName| state.candidates[name].is_silent_for(STALL_TIMEOUT, s.now);
+        // A member without the store cannot take the lock, and writes would stop until the others gave up on it.
+        let is_unaware = |it: &&(&MemberName, &PeerReport)| {
+            let reports_it = cluster.member(it.0).is_some_and(|it| it.data.is_of_release(0, 8));
+            able.len() > 1 && reports_it && !it.1.has_read_request
+        };
+        let unaware: Vec<_> = able.iter().filter(is_unaware).map(|it| it.0).collect();
+        let is_late = s.now.since(state.since) >= STALL_TIMEOUT;
+        let is_stalled = |name: &MemberName| {
+            state.candidates[name].is_silent_for(STALL_TIMEOUT, s.now)
+                || is_late && unaware.contains(&name)
+        };
         successor::rank(s, cluster, &mut able, is_stalled);
         let (name, report) = able[0];
         state.successor = Some(name.clone());
@@ -146,6 +157,7 @@ impl CatchUp {
             true => Verdict::Refuse(format!(
                 "the candidate fell behind {postponed} times just before the stop, so its replay may exceed max_downtime"
             )),
+            false if !is_late && unaware.contains(&name) => Verdict::Unread(name.clone()),
             false => state.judge(name, report, request, s.now),
         };
         // Postpone only for a direct standby whose replay can advance. Blocked replay resumes only at promotion.

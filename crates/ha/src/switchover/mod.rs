@@ -99,6 +99,13 @@ pub(crate) fn leader_side(
             );
             return Ok(None);
         }
+        Some(Verdict::Unread(name)) => {
+            why.record(
+                Rule::SwitchoverCatchUp,
+                format!("the switchover waits: {name} has not read the request"),
+            );
+            return Ok(None);
+        }
         Some(Verdict::Refuse(text)) => {
             // The command prints the reasons, and the tests that the candidate has passed would only confuse.
             why.reasons.clear();

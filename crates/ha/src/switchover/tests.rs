@@ -458,3 +458,34 @@ fn the_leader_and_the_forecast_choose_the_same_successor() {
         )
     });
 }
+
+#[test]
+fn switchover_peer_ineligible_after_a_failed_pre_promote() {
+    let failed = asked(&[("pg2", Some(HERE))]).with(|w| {
+        let mut reports = w.peers.iter_mut().flat_map(|it| it.values_mut()).flatten();
+        reports.next().unwrap().pre_promote_failed = true;
+    });
+    assert_eq!(failed.because(Rule::SwitchoverPeerIneligible), CLEARED);
+}
+
+#[test]
+fn switchover_catch_up_prefers_a_member_that_has_read_the_request() {
+    for (readers, second, successor) in [("pg2 pg3", 0, "pg2"), ("pg3", 1, "pg3"), ("", 1, "pg2")] {
+        let mut w = asked(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+        for member in &mut w.cluster.members {
+            member.data.release = Some("0.8.0".into());
+        }
+        for (name, report) in w.peers.iter_mut().flatten() {
+            report.as_mut().unwrap().has_read_request = readers.contains(name.as_str());
+        }
+        let end = (0..3).find(|second| {
+            w.memory.catch_up = w.inspect(|s| {
+                let now = s.now + Duration::from_secs(*second);
+                crate::CatchUp::next(&crate::Situation { now, ..*s })
+            });
+            hands_over(&w.step())
+        });
+        let chosen = w.memory.catch_up.unwrap().handover().unwrap().successor;
+        assert_eq!((end, chosen.as_str()), (Some(second), successor));
+    }
+}

@@ -53,6 +53,12 @@ pub struct StatusDocument {
     /// The seconds for which each probe has had no answer.
     #[serde(skip_serializing_if = "IndexMap::is_empty")]
     pub hang: IndexMap<String, u64>,
+    /// `pre_promote` has failed less than `ttl` ago, so the member takes no lock.
+    #[serde(deserialize_with = "flag")]
+    pub pre_promote_failed: bool,
+    /// The member has read a request in `/failover`, which shows that it reaches the store.
+    #[serde(deserialize_with = "flag")]
+    pub failover_requested: bool,
     pub fence: Option<String>,
     pub sealed: Option<u64>,
     #[serde(deserialize_with = "items", skip_serializing_if = "Vec::is_empty")]

@@ -312,6 +312,9 @@ impl World {
                 .map_or_else(Tags::default, Machine::effective_tags),
             watchdog_failed: false,
             failsafe_active: self.failsafe_is_active(peer),
+            pre_promote_failed: false,
+            has_read_request: (self.machine(peer).and_then(Machine::view))
+                .is_some_and(|(view, _)| view.failover.is_some()),
         })
     }
 

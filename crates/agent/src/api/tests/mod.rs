@@ -66,6 +66,7 @@ pub(super) fn replica() -> StatusSnapshot {
         scheduled_restart: None,
         job: None,
         watchdog_failed: false,
+        pre_promote_failed: false,
         fence: None,
         sealed: None,
         failures: Default::default(),
