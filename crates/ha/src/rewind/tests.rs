@@ -567,3 +567,15 @@ fn divergence_other_system_is_never_a_source() {
         );
     }
 }
+
+#[test]
+fn divergence_compare_unless_a_standby_relays_the_leader() {
+    for (upstream_role, is_compared) in [(Role::Replica, false), (Role::Primary, true)] {
+        let world = World::of("pg2").streaming_from("pg1");
+        let mut driver = Driver::starting(world.tags(serde_json::json!({"replicatefrom": "pg1"})));
+        driver.pass_time(CYCLE, |_| false);
+        leader_is(&mut driver, "pg3", 1);
+        driver.cluster.members[0].data.role = Some(upstream_role);
+        assert_eq!(driver.pass_time(CYCLE, compares), is_compared);
+    }
+}
