@@ -256,7 +256,9 @@ pub(crate) fn has_promotable_candidate(
         .iter()
         .filter_map(|(_, status)| status.as_ref())
         .any(|status| {
-            !status.watchdog_failed && !status.pre_promote_failed && (overrules_withdrawal || !status.tags.nofailover())
+            !status.watchdog_failed
+                && !status.pre_promote_failed
+                && (overrules_withdrawal || !status.tags.nofailover())
         })
 }
 

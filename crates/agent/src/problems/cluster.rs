@@ -298,7 +298,9 @@ fn reports(status: &StatusSnapshot) -> Option<(&Cluster, Peers)> {
             site: data.site.clone(),
             tags: data.tags.clone(),
             watchdog_failed: false,
-            failsafe_active: false, pre_promote_failed: false, has_read_request: false,
+            failsafe_active: false,
+            pre_promote_failed: false,
+            has_read_request: false,
         })
     };
     let reports = cluster

@@ -141,7 +141,9 @@ impl CatchUp {
         }
         // A member without the store cannot take the lock, and writes would stop until the others gave up on it.
         let is_unaware = |it: &&(&MemberName, &PeerReport)| {
-            let reports_it = cluster.member(it.0).is_some_and(|it| it.data.is_of_release(0, 8));
+            let reports_it = cluster
+                .member(it.0)
+                .is_some_and(|it| it.data.is_of_release(0, 8));
             able.len() > 1 && reports_it && !it.1.has_read_request
         };
         let unaware: Vec<_> = able.iter().filter(is_unaware).map(|it| it.0).collect();

@@ -241,7 +241,10 @@ pub(crate) fn decide(
 }
 
 /// Returns the request for a switchover from this leader, if it is due.
-pub(super) fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
+pub(super) fn own_request<'a>(
+    s: &Situation<'_>,
+    cluster: &'a Cluster,
+) -> Option<&'a FailoverRequest> {
     let request = cluster.failover.as_ref();
     request.filter(|it| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it))
 }

@@ -168,7 +168,9 @@ impl World {
             site: None,
             tags: Tags::default(),
             watchdog_failed: false,
-            failsafe_active: false, pre_promote_failed: false, has_read_request: false,
+            failsafe_active: false,
+            pre_promote_failed: false,
+            has_read_request: false,
         };
         let answers = answers
             .iter()

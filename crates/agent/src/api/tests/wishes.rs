@@ -230,7 +230,9 @@ fn a_candidate_must_be_able_to_take_over() {
     let peer = |tags: Value, watchdog_failed| PeerReport {
         site: None,
         is_replaying_local_wal: false,
-        failsafe_active: false, pre_promote_failed: false, has_read_request: false,
+        failsafe_active: false,
+        pre_promote_failed: false,
+        has_read_request: false,
         in_recovery: true,
         position: Lsn(1),
         timeline: None,

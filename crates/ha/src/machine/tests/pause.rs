@@ -80,7 +80,7 @@ fn a_primary_that_finds_its_successor_is_suspended_before_it_is_observed() {
         actions.extend(driver.step(Event::ClusterRead(Ok(driver.cluster.clone()))));
         assert!(driver.saw(|it| matches!(it, Action::Suspend(_))));
         if is_shutting_down {
-            actions.extend(driver.step(Event::Shutdown));
+            actions.extend(driver.step(Event::Terminate));
         }
         driver.finish(actions);
         assert!(driver.saw(|it| matches!(
