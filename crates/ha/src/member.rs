@@ -73,6 +73,9 @@ pub(crate) fn data(
             .disqualification()
             .filter(|_| !local.tags.nofailover())
             .map(|(_, why)| why),
+        unmanaged_primary: (memory.race.unmanaged_primary.as_ref())
+            .filter(|_| server.process.is_alive())
+            .map(ToString::to_string),
         may_have_diverged: memory
             .divergence
             .suspicion()

@@ -78,6 +78,8 @@ pub struct MemberData {
     pub refused_logins: Vec<String>,
     /// The reason why the member has temporarily withdrawn as a candidate. Only an operator can override it. Patroni ignores the field.
     pub withdrawn: Option<String>,
+    /// The `conn_url` of a primary without the leader lock, for which this member's race waits. A new agent may not know that server.
+    pub unmanaged_primary: Option<String>,
     /// The member's WAL may not be part of the last leader's history, whatever its timeline. Patroni ignores the field.
     pub may_have_diverged: bool,
     /// The standby has not reached the end of its own WAL, so it has more than `xlog_location`. Patroni ignores the field.
@@ -209,6 +211,16 @@ pub struct ConnUrl {
     pub database: Option<String>,
 }
 
+impl std::fmt::Display for ConnUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "postgres://[{}]:{}", self.host, self.port),
+            false => write!(f, "postgres://{}:{}", self.host, self.port),
+        }?;
+        self.database.iter().try_for_each(|it| write!(f, "/{it}"))
+    }
+}
+
 impl ConnUrl {
     /// Reads `postgres://[user@]host[:port][/database][?…]`.
     pub fn parse(url: &str) -> Option<Self> {
@@ -278,6 +290,7 @@ impl MemberData {
             site: text("site"),
             fence: text("fence"),
             withdrawn: text("withdrawn"),
+            unmanaged_primary: text("unmanaged_primary"),
             replication_state: text("replication_state").and_then(|text| match text.as_str() {
                 "streaming" => Some(ReplicationState::Streaming),
                 "in archive recovery" => Some(ReplicationState::InArchiveRecovery),
@@ -413,6 +426,10 @@ impl MemberData {
         put(
             "refused_logins",
             (!self.refused_logins.is_empty()).then(|| json!(self.refused_logins)),
+        );
+        put(
+            "unmanaged_primary",
+            self.unmanaged_primary.as_ref().map(|url| json!(url)),
         );
         put("withdrawn", self.withdrawn.as_ref().map(|why| json!(why)));
         put(

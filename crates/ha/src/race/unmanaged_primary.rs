@@ -4,6 +4,8 @@
 //! neither does. So a standby that has not seen the leader outside maintenance mode asks that server itself. A server that cannot be
 //! reached delays nothing, because a failed host looks the same.
 
+use std::collections::BTreeSet;
+
 use primacy_model::{Cluster, ConnUrl, PrimaryTest, Role, Version};
 
 use super::state::RACE_INTERVAL;
@@ -66,9 +68,9 @@ fn config_version(cluster: &Cluster) -> Option<Version> {
     cluster.config.as_ref().map(|it| it.version)
 }
 
-/// Returns the addresses of the last leader that this agent has seen, and of the last one that has written `/status`. An agent that
-/// started after the lock expired knows only the second, and Patroni publishes only the first. A server that its agent
-/// has demoted is left out, because it refuses logins for as long as its recovery takes.
+/// Returns the addresses of the last leader that this agent has seen, of the last one that has written `/status`, and of the primaries for
+/// which other members wait. An agent that started after the lock expired knows no leader, and Patroni publishes nothing in `/status`.
+/// A server that its agent has demoted is left out, because it refuses logins for as long as its recovery takes.
 fn last_primaries(s: &Situation<'_>, cluster: &Cluster) -> Vec<ConnUrl> {
     let seen = s.last_healthy.and_then(Cluster::leader_member);
     let seen = seen.and_then(|it| it.data.conn_url.as_ref());
@@ -80,8 +82,11 @@ fn last_primaries(s: &Situation<'_>, cluster: &Cluster) -> Vec<ConnUrl> {
                 && matches!(it.role, Some(Role::Replica | Role::Demoted))
         })
     };
-    let published = published.filter(|url| Some(*url) != seen);
-    (seen.into_iter().chain(published))
+    let awaited = s
+        .others(cluster)
+        .filter_map(|it| it.data.unmanaged_primary.as_ref());
+    let urls: BTreeSet<_> = seen.into_iter().chain(published).chain(awaited).collect();
+    urls.into_iter()
         .filter(|url| **url != s.local.conn_url && !is_demoted(url))
         .filter_map(|url| ConnUrl::parse(url))
         .collect()

@@ -123,3 +123,15 @@ fn a_leader_is_managed_only_after_it_has_left_maintenance_mode_itself() {
         assert_eq!(result, is_managed, "{is_paused} {published:?}");
     }
 }
+
+#[test]
+fn race_unmanaged_primary_is_learned_from_another_member() {
+    let url = old_primary()[0].to_string();
+    let mut driver = Driver::starting(World::unlocked("pg2").silence());
+    driver.cluster.members.retain(|it| it.name != "pg1");
+    let other = driver.cluster.members.last_mut().expect("pg3");
+    other.data.unmanaged_primary = Some(url);
+    driver.rest();
+    let question = Action::AskServers(old_primary(), PrimaryTest::MayWrite);
+    assert!(driver.saw(|it| *it == question));
+}
