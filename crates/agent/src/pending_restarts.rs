@@ -9,12 +9,13 @@ use primacy_ha::Event;
 use primacy_model::{PendingRestart, PendingRestartReasons, State};
 use primacy_postgres::{Error, Server, SettingRow, is_recovery_guc};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::published::StatusSnapshot;
 
-/// Time between two checks of the files. `ALTER SYSTEM` changes them without a signal.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum time between two checks, each of which makes PostgreSQL parse its files. An operator may edit any of them, but the observation
+/// shows only an `ALTER SYSTEM`.
+const INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time for one check, in which PostgreSQL computes the value of each changed parameter.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -55,17 +56,25 @@ fn is_changed_by_agent(name: &str) -> bool {
 /// Reports changes in the files of a running server, even without a reload.
 pub(crate) async fn watch(
     server: Server,
-    published: watch::Receiver<Arc<StatusSnapshot>>,
+    mut published: watch::Receiver<Arc<StatusSnapshot>>,
     events: mpsc::UnboundedSender<Event>,
 ) {
     let mut known = BTreeSet::new();
     let mut postmaster = None;
-    loop {
-        sleep(INTERVAL).await;
-        let status = Arc::clone(&published.borrow());
-        if status.state != State::Running || status.job.is_some() {
+    let (mut checked, mut due) = (None, Instant::now());
+    while published.changed().await.is_ok() {
+        let status = Arc::clone(&published.borrow_and_update());
+        let observed = &status.observation;
+        let causes = Some((
+            observed.process,
+            observed.altered_at,
+            server.pending_update(),
+        ));
+        let is_due = checked != causes || Instant::now() >= due;
+        if !is_due || status.state != State::Running || status.job.is_some() {
             continue;
         }
+        (checked, due) = (causes, Instant::now() + INTERVAL);
         if postmaster != status.observation.process.postmaster() {
             postmaster = status.observation.process.postmaster();
             known.clear();

@@ -234,7 +234,7 @@ impl Api {
     }
 
     /// Requests a new observation, at most once for each `observed_at`.
-    pub(super) fn refresh(&self, observed_at: Instant) {
+    fn refresh(&self, observed_at: Instant) {
         let mut refreshed = self.refreshed.lock();
         if *refreshed != Some(observed_at) {
             let (reply, _) = oneshot::channel();

@@ -53,11 +53,6 @@ impl Api {
         let poll = self.routers.poll(request, caller).ok_or_else(|| {
             Answer::text(503, format!("an agent serves at most {MAX_POLLS} routers"))
         })?;
-        // `readable` never waits for the observation, which would delay a change of `leader`.
-        let observed_at = self.published().observed_at;
-        if observed_at.elapsed() >= POLL_TIMEOUT / 2 {
-            self.refresh(observed_at);
-        }
         let (mut published, mut changes) = (self.published.clone(), self.routers.notices());
         loop {
             published.mark_unchanged();

@@ -34,6 +34,12 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(30);
 /// within [`SILENCE_TIMEOUT`], because a session survives an asynchronous failover only if one has followed its last commit.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The same while the router has no clients. A reading stays current for twice this time.
+const UNUSED_INTERVAL: Duration = Duration::from_millis(900);
+
+/// Time without a session after which the router has no clients. Some applications connect for each request.
+const UNUSED_DELAY: Duration = Duration::from_secs(30);
+
 /// Time between two observations during a promotion, and between two looks for the end of a silence. Both add to an outage.
 const URGENT_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -441,16 +447,21 @@ impl Member<'_> {
                 false => OBSERVATION_INTERVAL,
             };
             server.take_contact();
-            let delay = delay.min(OBSERVATION_INTERVAL.saturating_sub(observed.elapsed()));
+            let is_unused = || self.sessions.is_unused_for(UNUSED_DELAY);
+            let interval = match is_unused() {
+                true => UNUSED_INTERVAL,
+                false => OBSERVATION_INTERVAL,
+            };
+            let delay = delay.min(interval.saturating_sub(observed.elapsed()));
             tokio::select! {
                 () = pause(self.routes, URGENT_INTERVAL, delay, is_urgent) => {}
                 () = server.commits.hurry.notified() => {}
             }
             let sent = Instant::now();
-            let is_due = sent >= observed + OBSERVATION_INTERVAL
+            let is_due = sent >= observed + interval
                 || !server.commits.are_read()
                 || self.routes.read(is_urgent);
-            if server.take_contact() && !is_due {
+            if (server.take_contact() || is_unused()) && !is_due {
                 continue;
             }
             let request = async {

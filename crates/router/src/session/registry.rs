@@ -149,6 +149,8 @@ pub(crate) struct Activity {
 /// All sessions of a router.
 pub(crate) struct Sessions {
     started: Instant,
+    /// When a session last ended, in milliseconds since `started`.
+    last_ended: AtomicU64,
     pub(super) entries: Mutex<HashMap<Vec<u8>, Arc<Entry>>>,
     databases: Databases,
     pub(super) passed_cancels: Semaphore,
@@ -170,6 +172,7 @@ impl Default for Sessions {
     fn default() -> Self {
         Self {
             started: Instant::now(),
+            last_ended: AtomicU64::default(),
             entries: Mutex::default(),
             databases: Databases::default(),
             passed_cancels: Semaphore::new(MAX_PASSED_CANCELS),
@@ -235,8 +238,16 @@ impl Sessions {
     }
 
     pub(super) fn remove(&self, entry: &Entry) {
+        self.last_ended.store(self.millis(Instant::now()), Release);
         self.entries.lock().remove(&entry.key);
         entry.program.set_holder(&entry.key, None);
+    }
+
+    /// Returns whether the router has had no session for this time.
+    pub(crate) fn is_unused_for(&self, time: Duration) -> bool {
+        let is_empty = self.entries.lock().is_empty();
+        let last_use = Duration::from_millis(self.last_ended.load(Acquire));
+        is_empty && self.started.elapsed() >= last_use + time
     }
 
     pub(super) fn find(&self, key: &[u8]) -> Option<Arc<Entry>> {
