@@ -206,8 +206,7 @@ async fn drop_slot(
         {
             sleep(POLL_INTERVAL).await;
         }
-        // A leader before 0.5.0 must look for problems while it knows that the slot has not just expired.
-        sleep(global.loop_wait).await;
+        // The leader's problems about the slot end with this check.
         let body = CheckBody::Trials(Trials {
             routine: true,
             ..Trials::default()
@@ -223,7 +222,7 @@ async fn drop_slot(
             context.console.error(&format!("{change}\n"));
             tokio::select! {
                 result = timeout(limit, dropped) => {
-                    result.map_err(|_| format!("{} still retains the slot. The leader needs Primacy 0.3.0 or later", leader.name))
+                    result.map_err(|_| format!("{} still retains the slot. The leader must run Primacy", leader.name))
                 }
                 () = signal => Err("interrupted".to_owned()),
             }
