@@ -3,15 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use primacy_model::Profile;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::{Catalog, document};
+use crate::sql::connection::Connection;
 use crate::{Error, Server};
 
 /// Maximum time in which further databases are examined. Each costs a process, and a server may have thousands.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Databases that are examined at once. The sessions are a superuser's, and PostgreSQL reserves three connections for those.
+const SESSIONS: usize = 2;
 /// Classes of SQLSTATEs that reveal nothing about the host: the agent's role is not permitted, the database was dropped or closed, no
 /// connection is free, or the server stops.
 const INCONCLUSIVE: [&str; 5] = ["28", "3D", "53", "55", "57"];
@@ -60,17 +64,17 @@ impl Server {
             false => (deadline - 2 * SCAN_TIMEOUT, "the time ran out"),
         };
         let (mut libraries, mut skipped) = (BTreeSet::new(), Vec::new());
+        let names = catalog.databases.iter();
+        let reads = Vec::from_iter(names.map(|it| self.read_database(it, &sql, end, deadline)));
+        let mut results = stream::iter(reads).buffered(SESSIONS);
         for name in &catalog.databases {
-            if Instant::now() > end {
+            let Some(result) = results.next().await.flatten() else {
                 skipped.push((name, reason.to_owned()));
                 continue;
-            }
-            let target = self.settings().local_conninfo().with("dbname", name);
+            };
             let key = format!("database {name}");
-            let found = match self.open_session(&target, "Patroni", true, deadline).await {
-                Ok(session) => document::<Database>(&session, &sql, deadline)
-                    .await
-                    .map(|it| (it, session)),
+            let found = match result {
+                Ok((session, database)) => database.map(|it| (it, session)),
                 // For example, the host lacks the locale of the database.
                 Err(Error::Refused { code, problem, .. })
                     if !INCONCLUSIVE.iter().any(|it| code.starts_with(it)) =>
@@ -140,6 +144,29 @@ impl Server {
             ));
         }
         libraries
+    }
+
+    /// Returns the result of the login, and within it that of the query. Returns `None` after `end`.
+    async fn read_database(
+        &self,
+        name: &str,
+        sql: &str,
+        end: Instant,
+        deadline: Instant,
+    ) -> Option<Result<(Connection, Result<Database, Error>), Error>> {
+        if Instant::now() > end {
+            return None;
+        }
+        let target = self.settings().local_conninfo().with("dbname", name);
+        Some(
+            match self.open_session(&target, "Patroni", true, deadline).await {
+                Ok(session) => {
+                    let database = document(&session, sql, deadline).await;
+                    Ok((session, database))
+                }
+                Err(error) => Err(error),
+            },
+        )
     }
 }
 
