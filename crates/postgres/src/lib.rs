@@ -59,7 +59,7 @@ pub use process::callbacks::{Callback, CallbackRunner};
 pub use process::command::{CommandError, OperationLimit, withhold};
 pub use process::foreign_start::last_config_file;
 pub use process::postmaster::{kill_leftovers, kill_now, postmaster_death};
-pub use process::priority::raise_priority;
+pub use process::priority::{limit_permits_priority, may_raise_priority, raise_priority};
 pub use process::server_log::{relay_server_log, relay_server_log_by};
 pub use process::start::{Spawning, StartRequest, Started, StartedState, Starter};
 pub use process::stop::{StopEvent, StopMode, StopPolicy, StopRequest, Stopped, Successors};

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::{fs, io, thread};
 
 use procfs::process::Process;
-use rustix::process::{Pid, getpriority_process, setpriority_process};
+use rustix::process::{Pid, Resource, getpriority_process, getrlimit, setpriority_process};
 use tokio::process::{Child, Command};
 
 /// The agent's nice value, which `LimitNICE` of the units permits. Each of its threads then weighs as much as 28 queries.
@@ -40,6 +40,20 @@ pub fn raise_priority() -> io::Result<()> {
         let _ = fs::write("/proc/self/autogroup", nice.to_string());
     }
     Ok(())
+}
+
+/// Returns whether this process may take the agent's priority. Root in an unprivileged container may not, and neither may its services.
+pub fn may_raise_priority() -> bool {
+    let trial = thread::spawn(|| setpriority_process(None, AGENT_NICE).is_ok());
+    trial.join().unwrap_or(false)
+}
+
+/// Returns whether `RLIMIT_NICE` permits the agent's priority to an unprivileged child of this process.
+pub fn limit_permits_priority() -> bool {
+    let needed = u64::from((20 - AGENT_NICE).unsigned_abs());
+    getrlimit(Resource::Nice)
+        .current
+        .is_none_or(|it| it >= needed)
 }
 
 /// A session that began outside of the PID namespace has the id 0, which `rustix::process::getsid` cannot represent.

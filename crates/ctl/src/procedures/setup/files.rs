@@ -204,16 +204,25 @@ pub(super) fn stanza(layout: &Layout, Invitation { cluster, .. }: &Invitation) -
     )
 }
 
-/// Returns the settings with which a new cluster begins.
-pub(super) fn initial_settings() -> Value {
-    json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 3, "synchronous_mode": true, "postgresql": {"use_pg_rewind": true}})
+/// Returns the settings with which a new cluster begins. An agent without priority would lose a short lease on a saturated host.
+pub(super) fn initial_settings(layout: &Layout) -> Value {
+    let (ttl, loop_wait, retry_timeout) = match layout.has_priority {
+        true => (10, 2, 3),
+        false => (30, 10, 10),
+    };
+    json!({"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout, "synchronous_mode": true, "postgresql": {"use_pg_rewind": true}})
 }
 
 /// Returns the settings of a new cluster. `former` has those of a backup or of another site, or none.
-pub(super) fn cluster_settings(former: Map, record: &Record, clients: &[IpNet], user: &str) -> Map {
-    let mut settings = former.into();
+pub(super) fn cluster_settings(
+    former: Map,
+    record: &Record,
+    clients: &[IpNet],
+    layout: &Layout,
+) -> Map {
+    let (mut settings, user) = (former.into(), layout.account.name());
     if settings == json!({}) {
-        settings = initial_settings();
+        settings = initial_settings(layout);
         settings["postgresql"]["parameters"] =
             json!({"password_encryption": "scram-sha-256", "archive_timeout": "1min"});
     }

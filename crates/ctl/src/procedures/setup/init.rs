@@ -109,8 +109,7 @@ pub(crate) async fn run(context: &mut Context) -> Result<(), Failure> {
         }) {
             record.invitation.cluster.adoption = Some(Inheritance::default());
         }
-        bootstrap["dcs"] =
-            files::cluster_settings(former, &record, &clients, layout.account.name()).into();
+        bootstrap["dcs"] = files::cluster_settings(former, &record, &clients, &layout).into();
         let cluster = &record.invitation.cluster;
         // Otherwise PostgreSQL calls fsync for each of its files after a crash, while no client can write.
         if !restores && can_recover_with_syncfs(&layout.data(cluster), record.invitation.major) {

@@ -20,6 +20,8 @@ pub(super) struct Layout {
     /// A router or witness has a directory of its own, so that it can share a member's host.
     pub(super) tls: PathBuf,
     pub(super) account: Account,
+    /// The agent will get the processor before queries.
+    pub(super) has_priority: bool,
 }
 
 impl Layout {
@@ -43,6 +45,9 @@ impl Layout {
             format!("{}-tls", role.name())
         });
         Ok(Layout {
+            // Only a service gets the right from systemd.
+            has_priority: primacy_postgres::limit_permits_priority()
+                || root.is_none() && primacy_postgres::may_raise_priority(),
             role,
             root,
             etc,

@@ -197,8 +197,7 @@ pub(super) async fn join(context: &mut Context, site: SecondSite) -> Result<(), 
         first_member::create_store(&layout, &record)?;
     }
     if !layout.config().exists() {
-        let mut settings =
-            files::cluster_settings(source.settings.clone(), &record, &[], layout.account.name());
+        let mut settings = files::cluster_settings(source.settings.clone(), &record, &[], &layout);
         let section = json!({"host": source.hosts.join(","), "port": site.cluster.port, "primary_slot_name": slot(scope)});
         settings.insert("standby_cluster".into(), section);
         for key in [OWN_KEY, OTHERS_KEY] {

@@ -426,7 +426,7 @@ fn cluster_settings(
             "Patroni or Primacy has written this server's postgresql.conf. To replace Patroni, follow migrate.md in the manual"
         );
     }
-    let mut settings = files::initial_settings();
+    let mut settings = files::initial_settings(layout);
     let section = &mut settings["postgresql"];
     section["parameters"] = json!(parameters);
     section["pg_hba"] = json!(survey::entries(Path::new(survey.get("hba_file")))?);
