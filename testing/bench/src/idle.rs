@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::time::ClockId;
 use primacy_testkit::store::Store;
 use primacy_testkit::{Agent, Pid, TestCluster, sql};
 
@@ -19,6 +20,8 @@ const REST_LIMIT: Duration = Duration::from_secs(180);
 #[derive(Debug)]
 pub(crate) struct Idle {
     pub(crate) resident_mb: f64,
+    /// The part of it that no file backs, and that the kernel cannot drop.
+    pub(crate) anonymous_mb: f64,
     pub(crate) threads: f64,
     pub(crate) cpu_ms_per_second: f64,
     /// These two concern only the primary.
@@ -77,6 +80,7 @@ pub(crate) async fn watch(cluster: &TestCluster, period: Duration) -> Result<Idl
     };
     Ok(Idle {
         resident_mb: mean("VmRSS")? / 1024.0,
+        anonymous_mb: mean("RssAnon")? / 1024.0,
         threads: mean("Threads")?,
         cpu_ms_per_second: (after.cpu_ms - before.cpu_ms) / agents / seconds,
         host_cpu_ms_per_second: (host_cpu_ms(primary) - host_before) / seconds,
@@ -127,20 +131,16 @@ fn host_cpu_ms(member: &Agent) -> f64 {
     ticks.sum::<f64>() * 10.0
 }
 
+/// Returns the CPU time of a process. Its clock is exact, whereas `/proc` counts in steps of 10 ms.
+fn cpu_ms(pid: Pid) -> Result<f64> {
+    let time = Duration::from(ClockId::pid_cpu_clock_id(pid)?.now()?);
+    Ok(crate::milliseconds(time))
+}
+
 fn counters(pids: &[Pid]) -> Result<Counters> {
     let mut sum = Counters::default();
     for pid in pids {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let fields: Vec<&str> = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or("")
-            .split_whitespace()
-            .collect();
-        // utime and stime, in ticks of 10 ms.
-        for field in &fields[11..13] {
-            sum.cpu_ms += field.parse::<f64>()? * 10.0;
-        }
+        sum.cpu_ms += cpu_ms(*pid)?;
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
             let text = fs::read_to_string(task?.path().join("status"))?;
             sum.wakeups += number(&text, "voluntary_ctxt_switches")?;

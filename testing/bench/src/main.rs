@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Parser;
 use primacy_testkit::settings::SCOPE;
-use primacy_testkit::{Implementation, StoreKind, Target, TestCluster, Writer};
+use primacy_testkit::{ClusterBuilder, Implementation, StoreKind, Target, TestCluster, Writer};
 use serde_json::json;
 
 use report::{Better, Report};
@@ -160,6 +160,7 @@ async fn main() -> Result<()> {
     for implementation in [Implementation::Primacy, Implementation::Patroni] {
         eprintln!("measuring {implementation:?}");
         measure(implementation, &options, &mut report).await?;
+        measure_asynchronous(implementation, &options, &mut report).await?;
     }
     print!("{report}");
     Ok(())
@@ -170,12 +171,7 @@ async fn measure(
     options: &Options,
     report: &mut Report,
 ) -> Result<()> {
-    let members: &[usize] = match implementation {
-        Implementation::Primacy => &[],
-        Implementation::Patroni => &[0, 1, 2],
-    };
-    let mut cluster = TestCluster::builder(StoreKind::Etcd3, &options.executable)
-        .patroni(members)
+    let mut cluster = builder(implementation, options)
         // Equal and as short as both allow; a crashed primary hands over instead of recovering.
         .dynamic("primary_start_timeout", json!(0))
         .dynamic("primary_silence_timeout", json!(options.silence_timeout))
@@ -191,6 +187,12 @@ async fn measure(
         "MB",
         Better::Less,
         idle.resident_mb,
+    );
+    add(
+        "idle agent: anonymous memory",
+        "MB",
+        Better::Less,
+        idle.anonymous_mb,
     );
     add("idle agent: threads", "", Better::Less, idle.threads);
     add(
@@ -269,6 +271,41 @@ async fn measure(
             Better::Less,
             outage,
         );
+    }
+    cluster.pass();
+    Ok(())
+}
+
+fn builder(implementation: Implementation, options: &Options) -> ClusterBuilder {
+    let members: &[usize] = match implementation {
+        Implementation::Primacy => &[],
+        Implementation::Patroni => &[0, 1, 2],
+    };
+    TestCluster::builder(StoreKind::Etcd3, &options.executable).patroni(members)
+}
+
+/// Measures an idle cluster with Patroni's defaults, which has no fast failover to pay for.
+async fn measure_asynchronous(
+    implementation: Implementation,
+    options: &Options,
+    report: &mut Report,
+) -> Result<()> {
+    let cluster = builder(implementation, options)
+        .dynamic("synchronous_mode", json!(false))
+        .dynamic("ttl", json!(30))
+        .dynamic("loop_wait", json!(10))
+        .dynamic("retry_timeout", json!(10))
+        .start()
+        .await?;
+    let idle = idle::watch(&cluster, Duration::from_secs(options.idle)).await?;
+    for (name, value) in [
+        ("idle asynchronous agent: CPU", idle.cpu_ms_per_second),
+        (
+            "idle asynchronous primary: CPU with PostgreSQL",
+            idle.host_cpu_ms_per_second,
+        ),
+    ] {
+        report.add(implementation, name, "ms/s", Better::Less, value);
     }
     cluster.pass();
     Ok(())

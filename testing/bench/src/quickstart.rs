@@ -1,6 +1,6 @@
 //! Measures the downtime that an application sees in the cluster of the quickstart: three members, TLS, a router, and an archive.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use primacy_testkit::Ledger;
@@ -26,9 +26,23 @@ const ROWS: [(&str, Event); 4] = [
 
 const KILL: &str = "pid=$(head -n 1 /var/lib/postgresql/shop/data/postmaster.pid); kill -KILL $pid $(< /proc/$pid/task/$pid/children)";
 
+/// Prints the CPU time of the host's agent and server, and of their children that have ended, in ticks of 10 ms.
+const CPU_TICKS: &str = r"cat /proc/[0-9]*/stat 2> /dev/null | awk '$2 ~ /^.(primacy|postgres)/ { sum += $14 + $15 + $16 + $17 } END { print sum }'";
+
+/// Time after the creation of a cluster in which its first backup and checks end.
+const SETTLE_DELAY: Duration = Duration::from_secs(45);
+
 pub(crate) async fn measure(options: &Options) -> Result<()> {
+    let period = Duration::from_secs(options.idle);
+    let idle = on_new_hosts(&options.executable, async |hosts| {
+        idle_cost(hosts, period).await
+    });
+    println!(
+        "The idle leader needs {:.1} ms/s of CPU, with PostgreSQL.\n",
+        idle.await?
+    );
     println!("| event | write outage, s | failed transactions |\n|---|---|---|");
-    for (name, event) in &ROWS {
+    for (name, event) in ROWS.iter().filter(|_| options.faults > 0) {
         let (mut outages, mut failures) = (Vec::new(), Vec::new());
         for _ in 0..options.faults {
             let ledger = on_new_hosts(&options.executable, async |hosts| {
@@ -51,6 +65,21 @@ pub(crate) async fn measure(options: &Options) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Returns the milliseconds of CPU time per second that the leader's host needs without a client.
+async fn idle_cost(hosts: &mut Hosts, period: Duration) -> Result<f64> {
+    let layout: Layout = "init member member member".parse()?;
+    hosts.create_cluster(&layout).await?;
+    let roles = poll("the roles", async || hosts.roles(&layout.nodes).await).await?;
+    tokio::time::sleep(SETTLE_DELAY).await;
+    let ticks = async || {
+        let output = hosts.run(roles.leader.host, CPU_TICKS).await?.success()?;
+        anyhow::Ok(output.trim().parse::<f64>()?)
+    };
+    let before = ticks().await?;
+    tokio::time::sleep(period).await;
+    Ok((ticks().await? - before) * 10.0 / period.as_secs_f64())
 }
 
 /// Returns the commits of the router's client, from just before the event until the cluster has settled.

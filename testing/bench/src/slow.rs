@@ -134,10 +134,11 @@ fn summarize(verdicts: &[(Cell, Verdict)]) -> Result<()> {
     ] {
         with(verdict).for_each(|(cell, _)| println!("{verdict:?}: {cell}"));
     }
-    let failed = with(Verdict::Wrong).chain(with(Verdict::Failed)).count();
+    let failures = [Verdict::Lost, Verdict::Wrong, Verdict::Failed];
+    let failed = failures.into_iter().flat_map(with).count();
     ensure!(
         failed == 0,
-        "{failed} cells were wrong or have failed, see above"
+        "{failed} cells were lost, were wrong, or have failed, see above"
     );
     Ok(())
 }

@@ -6,11 +6,14 @@ use std::time::Duration;
 use super::event::Event;
 use super::hardship::Hardship;
 
-const CONDITIONS: [Hardship; 14] = [
+const CONDITIONS: [Hardship; 17] = [
     Hardship::None,
     Hardship::CrashRecovery,
     Hardship::FullDisk,
     Hardship::Hang,
+    Hardship::HungChildren,
+    Hardship::SmartShutdown,
+    Hardship::NewLeader,
     Hardship::BulkLoad,
     Hardship::DistantArchiver,
     Hardship::LostReplica,
@@ -104,6 +107,8 @@ fn has_meaning(hardship: Hardship, event: Event) -> bool {
         (Hardship::FullDisk | Hardship::Hang, Event::LoseLeader) => false,
         // The leader gives up its lock, so an action would meet another leader.
         (Hardship::LostControlFile, _) => event == Event::None,
+        (Hardship::HungChildren | Hardship::SmartShutdown, _) => event == Event::None,
+        (Hardship::NewLeader, _) => event == Event::LoseLeader,
         (_, Event::LoseStandby) => !hardship.affects_primary(),
         _ => true,
     }

@@ -38,6 +38,12 @@ pub(super) enum Hardship {
     FullDisk,
     /// All processes of the primary are frozen. Its agent runs.
     Hang,
+    /// The same, but the postmaster runs.
+    HungChildren,
+    /// The postmaster has received SIGTERM, and waits for the open sessions.
+    SmartShutdown,
+    /// The leader was promoted less than `ttl` ago.
+    NewLeader,
     BulkLoad,
     /// The primary archives its WAL, and has a slow link.
     DistantArchiver,
@@ -163,6 +169,9 @@ impl Hardship {
             Hardship::CrashRecovery => "crash recovery",
             Hardship::FullDisk => "full disk",
             Hardship::Hang => "hung primary",
+            Hardship::HungChildren => "hung children of the postmaster",
+            Hardship::SmartShutdown => "smart shutdown",
+            Hardship::NewLeader => "new leader",
             Hardship::BulkLoad => "bulk load",
             Hardship::DistantArchiver => "archive and 100 Mbit/s",
             Hardship::LostStoreServer => "etcd server down",
@@ -193,6 +202,8 @@ impl Hardship {
             Hardship::CrashRecovery
                 | Hardship::FullDisk
                 | Hardship::Hang
+                | Hardship::HungChildren
+                | Hardship::SmartShutdown
                 | Hardship::LostControlFile
         )
     }
@@ -223,9 +234,27 @@ impl Hardship {
                 );
                 (Burden::Ballast(roles.leader), SHORT_DELAY)
             }
-            Hardship::Hang => {
+            Hardship::NewLeader => (Burden::None, Duration::ZERO),
+            Hardship::SmartShutdown => {
+                let session = sql::connect(primary, "idle").await?;
+                let postmaster = cluster.agents[roles.leader].postmaster_pid();
+                processes::signal(postmaster.context("no postmaster")?, Signal::SIGTERM);
+                // The writers must log in again, as those of a pool do sooner or later.
+                let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() AND query ILIKE '%ledger%'";
+                // The agent may have ended this session already.
+                let _ = session.batch_execute(others).await;
+                let task = tokio::spawn(async move {
+                    let _session = session;
+                    std::future::pending().await
+                });
+                (Burden::Session(task), SHORT_DELAY)
+            }
+            Hardship::Hang | Hardship::HungChildren => {
                 await_renewal(cluster).await?;
-                let pids = cluster.agents[roles.leader].node().server;
+                let agent = &cluster.agents[roles.leader];
+                let mut pids = agent.node().server;
+                pids.retain(|it| self == Hardship::Hang || Some(*it) != agent.postmaster_pid());
                 pids.iter()
                     .for_each(|it| processes::signal(*it, Signal::SIGSTOP));
                 (Burden::Frozen(pids), SHORT_DELAY)

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::future::select_ok;
 use primacy_testkit::programs::CommandLine;
+use primacy_testkit::settings::SCOPE;
 use primacy_testkit::{
     Implementation, Ledger, StoreKind, Target, TestCluster, Writer, patroni, wait_until, why,
 };
@@ -264,6 +265,13 @@ async fn start(
     let loses_host = matches!(cell.event, Event::LoseLeader | Event::LoseStandby);
     if is_primacy && cell.is_synchronous && (cell.is_busy || loses_host) {
         sleep_until(fast_failover).await;
+    }
+    if hardship == Hardship::NewLeader {
+        let old = cluster.leader().await?;
+        let switchover = ["switchover", SCOPE, "--force"];
+        cluster.control_by(implementation, &switchover).await?;
+        cluster.wait_new_leader(old).await?;
+        wait_healthy(&cluster).await?;
     }
     Ok(cluster)
 }
