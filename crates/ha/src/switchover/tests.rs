@@ -474,6 +474,7 @@ fn switchover_catch_up_prefers_a_member_that_has_read_the_request() {
         let mut w = asked(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
         for member in &mut w.cluster.members {
             member.data.release = Some("0.8.0".into());
+            member.data.replication_state = Some(primacy_model::ReplicationState::Streaming);
         }
         for (name, report) in w.peers.iter_mut().flatten() {
             report.as_mut().unwrap().has_read_request = readers.contains(name.as_str());

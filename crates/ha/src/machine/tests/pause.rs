@@ -73,6 +73,7 @@ fn a_primary_that_was_deposed_before_the_pause_is_stopped() {
 fn a_primary_that_finds_its_successor_is_suspended_before_it_is_observed() {
     for is_shutting_down in [false, true] {
         let mut driver = Driver::leading();
+        driver.machine.memory.fence = crate::FenceState::Armed;
         driver.cluster = World::of("pg1").sync("pg2", &["pg1"]).cluster;
         driver.cluster.leader = Some(world::leader("pg2"));
         let mut actions = driver.step(Event::StoreChanged(crate::StoreKey::Unknown));
