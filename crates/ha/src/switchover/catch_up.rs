@@ -175,6 +175,7 @@ impl CatchUp {
     pub(crate) fn handover(&self) -> Option<Handover> {
         Some(Handover {
             successor: self.successor.clone()?,
+            is_provisional: false,
             checkpoint_at: None,
             stopped_at: None,
         })

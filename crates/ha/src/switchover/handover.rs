@@ -46,6 +46,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handover {
     pub successor: MemberName,
+    /// A new agent has taken any eligible member for the successor, because it had no reports yet.
+    pub(crate) is_provisional: bool,
     /// When the shutdown checkpoint became known. The postmaster may send WAL for much longer.
     pub(crate) checkpoint_at: Option<Moment>,
     pub(crate) stopped_at: Option<Moment>,
@@ -139,10 +141,12 @@ impl Handover {
             candidate: Some(successor.clone()),
             ..request.clone()
         };
-        let may_substitute = request.candidate.is_none()
-            && self
-                .checkpoint_at
-                .is_some_and(|at| s.now.since(at) >= SUBSTITUTE_DELAY);
+        let is_open = request.candidate.is_none() && self.is_provisional;
+        let may_substitute = is_open
+            || request.candidate.is_none()
+                && self
+                    .checkpoint_at
+                    .is_some_and(|at| s.now.since(at) >= SUBSTITUTE_DELAY);
         let needed = |NeedsPeerReports(mut members)| {
             members.retain(|name, _| may_substitute || name == successor);
             NeedsPeerReports(members)
@@ -150,9 +154,9 @@ impl Handover {
         let chosen = match possible_for(s, cluster, Some(&named), None, Some(position), why)
             .map_err(needed)?
         {
-            true => Some(successor),
-            false if may_substitute => successor::with_position(s, cluster, request, position),
-            false => None,
+            true if !is_open => Some(successor),
+            _ if may_substitute => successor::with_position(s, cluster, request, position),
+            _ => None,
         };
         if let Some(successor) = chosen {
             why.summary(format!("switchover: handing over to {successor}"));
@@ -241,10 +245,7 @@ pub(crate) fn decide(
 }
 
 /// Returns the request for a switchover from this leader, if it is due.
-pub(super) fn own_request<'a>(
-    s: &Situation<'_>,
-    cluster: &'a Cluster,
-) -> Option<&'a FailoverRequest> {
+fn own_request<'a>(s: &Situation<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
     let request = cluster.failover.as_ref();
     request.filter(|it| it.leader.as_ref() == Some(s.me()) && !lies_ahead(s, it))
 }

@@ -2,7 +2,8 @@
 
 use primacy_model::{ControlState, Member};
 
-use super::handover::{Handover, own_request};
+use super::handover::Handover;
+use super::{Due, due};
 use crate::decision::DemotionMode;
 use crate::leader::state::Demotion;
 use crate::machine::Machine;
@@ -28,25 +29,26 @@ pub(crate) fn interrupted_handover(s: &Situation<'_>) -> Option<(Handover, Final
     let StoreView::Seen(cluster) = s.store else {
         return None;
     };
-    let (request, control) = (own_request(s, cluster)?, s.server.control.as_ref()?);
+    let (request, control) = (cluster.failover.as_ref()?, s.server.control.as_ref()?);
+    let is_due = request.leader.as_ref() == Some(s.me()) && matches!(due(s, request), Due::Now);
     let is_new = !s.memory.joined && s.memory.demotion.is_none() && s.job.is_none();
     let has_stopped = !s.server.process.is_alive()
         && control.state == ControlState::ShutDown
         && !s.server.recovery_signal
         && s.memory.own_wal.lost().is_none();
     let leads = cluster.is_led_by(s.me()) && s.lease.is_held(s.now);
-    if !is_new || !has_stopped || !leads || cluster.upgrade.is_some() {
+    if !is_due || !is_new || !has_stopped || !leads || cluster.upgrade.is_some() {
         return None;
     }
     let is_eligible = |it: &&Member| {
         !it.data.tags.nofailover()
             && (!s.sync_is_active(cluster) || cluster.sync.has_standby(&it.name))
     };
-    let eligible = s.others(cluster).filter(is_eligible);
-    let best = eligible.max_by_key(|it| it.data.tags.failover_priority());
-    let successor = request.candidate.as_ref().or(best.map(|it| &it.name))?;
+    let any = s.others(cluster).find(is_eligible);
+    let successor = request.candidate.as_ref().or(any.map(|it| &it.name))?;
     let handover = Handover {
         successor: successor.clone(),
+        is_provisional: true,
         checkpoint_at: None,
         stopped_at: None,
     };

@@ -33,6 +33,7 @@ fn stopped(seconds_ago: u64, checkpoint: Option<Lsn>, position: Option<u64>) -> 
             });
             w.memory.handover = Some(Handover {
                 successor: "pg2".into(),
+                is_provisional: false,
                 checkpoint_at: Some(NOW - Duration::from_secs(seconds_ago)),
                 stopped_at: Some(NOW - Duration::from_secs(seconds_ago)),
             });
@@ -395,11 +396,20 @@ fn a_lagging_standby_waits_for_the_former_leader_if_the_successor_gives_up() {
 fn a_new_agent_completes_the_handover() {
     use crate::tests::driver::{Driver, step_of};
 
-    for (pause, candidate) in [(false, None), (false, Some("pg2")), (true, Some("pg2"))] {
+    for (pause, candidate, successor) in [
+        (false, None, "pg3"),
+        (false, Some("pg2"), "pg2"),
+        (true, Some("pg2"), "pg2"),
+    ] {
         let world = World::of("pg1").stopped(ControlState::ShutDown);
-        let mut world =
-            (world.failover(Some("pg1"), candidate)).peers(&[("pg2", Some(END.0)), ("pg3", None)]);
-        world.cluster.members.retain(|it| it.name != "pg3");
+        let reports = [("pg2", Some(END.0)), ("pg3", Some(END.0))];
+        let mut world = world.failover(Some("pg1"), candidate).peers(&reports);
+        let mut reports = world
+            .peers
+            .iter_mut()
+            .flat_map(|it| it.values_mut())
+            .flatten();
+        reports.next().expect("pg2").replay.is_delayed = true;
         let config = world.cluster.config.as_mut().expect("a configuration");
         config.value.insert("pause".into(), pause.into());
         let mut driver = Driver::starting(world);
@@ -414,7 +424,7 @@ fn a_new_agent_completes_the_handover() {
             queue.extend(event.into_iter().flat_map(|it| driver.step(it)));
         };
         let request = written(first);
-        assert_eq!(request.candidate, Some("pg2".into()));
+        assert_eq!(request.candidate, Some(successor.into()));
         assert!(request.handed_over_at.is_some());
     }
 }
