@@ -92,6 +92,7 @@ mod tests {
         report.take_if(|_| w.server.wal.is_none() || !data.hang.is_empty());
         if let Some(report) = report {
             report.tags = data.tags.clone();
+            report.pre_promote_failed = w.memory.promotion.pre_promote_failed_at.is_some();
             report.watchdog_failed = w.local.watchdog.mode == WatchdogMode::Required;
         }
         w.cluster.members[1].data = data;
@@ -115,7 +116,7 @@ mod tests {
             assert!(!matches!(step, Step::AskPulses(_)), "{rule}");
             assert_eq!(is_forecast_to_win(standby(change)), !is_published, "{rule}");
         };
-        check(Rule::RacePrePromoteFailed, false, |w| {
+        check(Rule::RacePrePromoteFailed, true, |w| {
             w.memory.promotion.pre_promote_failed_at = Some(NOW)
         });
         check(Rule::RaceNotResponding, true, |w| w.server.wal = None);

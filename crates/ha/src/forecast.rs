@@ -170,6 +170,12 @@ impl Race<'_> {
         if let Some(reason) = &data.withdrawn {
             return excluded(Rule::RaceDiverged, &format!("reports \"{reason}\""));
         }
+        if report.pre_promote_failed {
+            return excluded(
+                Rule::RacePrePromoteFailed,
+                "had a failure of its pre_promote script less than ttl ago",
+            );
+        }
         if report.watchdog_failed {
             return excluded(
                 Rule::RaceWatchdog,
