@@ -17,6 +17,7 @@ use crate::server::{
     read_only, starting,
 };
 use crate::situation::{Situation, StoreView};
+use crate::switchover::machine::resume_stop;
 use crate::{
     bootstrap, failsafe, follow, leader, link, lost_wal, operation, promotion, race,
     standby_cluster, upgrade,
@@ -130,7 +131,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
     if let Some(step) = bootstrap::unfinished(s, cluster, why) {
         return Ok(step);
     }
-    if let Some(step) = foreign_stop::decide(s, why) {
+    if let Some(step) = resume_stop(s, why).or_else(|| foreign_stop::decide(s, why)) {
         return Ok(step);
     }
     if let Some(step) = foreign_start::decide(s, cluster, why) {

@@ -408,6 +408,12 @@ rules! {
         reason: "Replicas do not race during a pause.",
         remedy: "Repeat the request with a candidate.",
     }
+    SwitchoverResumed = "switchover.resumed" {
+        condition: "An agent that starts with the leader lock continues the stop of PostgreSQL, if a switchover is due and the primary is \
+                    already shutting down.",
+        reason: "Otherwise the shutdown could wait a minute for a failed standby, and no member would accept writes meanwhile.",
+        remedy: "Find out why the previous agent has ended. The switchover needs no further step.",
+    }
     SwitchoverHandedOver = "switchover.handed-over" {
         condition: "The former leader takes the lock back after a switchover only if no other member can lead, or none has taken \
                     the lock for 10 s.",

@@ -332,7 +332,9 @@ impl Machine {
             .catch_up
             .as_ref()
             .filter(|_| mode == DemotionMode::Graceful);
-        self.memory.handover = catch_up.and_then(crate::CatchUp::handover);
+        let is_resumed = mode == DemotionMode::Graceful && !self.memory.joined;
+        let resumed = self.memory.handover.take().filter(|_| is_resumed);
+        self.memory.handover = catch_up.and_then(crate::CatchUp::handover).or(resumed);
         self.memory.divergence.demoted();
     }
 }

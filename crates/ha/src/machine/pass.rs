@@ -16,7 +16,6 @@ use crate::server::hang;
 use crate::situation::{Situation, StoreView};
 use crate::slots::SlotChange;
 use crate::switchover::catch_up::CatchUp;
-use crate::switchover::machine::interrupted_handover;
 use crate::time::Moment;
 use crate::{failsafe as failsafe_rules, slots as slot_rules};
 
@@ -264,9 +263,7 @@ impl Machine {
         self.note_need_for_archive();
         self.note_commit_mode();
         self.memory.catch_up = CatchUp::next(&self.situation(None, now, wall));
-        if let Some(found) = interrupted_handover(&self.situation(None, now, wall)) {
-            self.resume_handover(found);
-        }
+        self.resume_handover(now, wall);
         if let Some(handover) = &mut self.memory.handover {
             let is_stopped = self.memory.demotion.is_some_and(|it| it.stopped);
             if is_stopped {

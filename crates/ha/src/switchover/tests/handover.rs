@@ -428,3 +428,27 @@ fn a_new_agent_completes_the_handover() {
         assert!(request.handed_over_at.is_some());
     }
 }
+
+#[test]
+fn switchover_resumed_watches_the_shutdown_to_its_end() {
+    use crate::tests::driver::Driver;
+
+    let process = World::of("pg1").server.process;
+    let world = World::of("pg1").stopped(ControlState::ShutDown);
+    let world = world.with(|w| (w.server.process, w.server.is_stopping) = (process, true));
+    let mut driver = Driver::starting(world.failover(Some("pg1"), Some("pg2")));
+    let mut queue = driver.step(crate::Event::Tick);
+    let job = loop {
+        match queue.remove(0) {
+            crate::Action::StartJob(job) => break job,
+            action => {
+                let event = driver.answer(&action);
+                queue.extend(event.into_iter().flat_map(|it| driver.step(it)));
+            }
+        }
+    };
+    let reason = StopReason::Demotion(DemotionMode::Graceful);
+    assert!(matches!(job, Job::Stop { reason: it, .. } if it == reason));
+    let handover = driver.machine.memory.handover.expect("a handover");
+    assert_eq!(handover.successor, "pg2");
+}
