@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use primacy_model::{Cluster, JournalKind, Process, SyncState};
 
 use super::Doubt;
-use crate::decision::LogLevel;
+use crate::decision::{Job, LogLevel};
 use crate::lease::state::{FenceState, Lease};
 use crate::machine::{Action, Machine};
 use crate::time::Moment;
@@ -17,8 +17,20 @@ impl Machine {
 
     /// Suspends the server of a primary that doubts, also if it has started since the doubt began.
     pub(crate) fn suspend_if_doubted(&mut self, actions: &mut Vec<Action>) {
+        // A crashed primary keeps its role until it has started as a standby, and nothing would resume that server.
+        let starts_standby = matches!(
+            self.job.as_ref().map(|it| &it.job),
+            Some(
+                Job::Start { .. }
+                    | Job::Restart {
+                        upstream: Some(_),
+                        ..
+                    }
+            )
+        );
         // If this agent dies, only the fence ends the suspension.
         if self.memory.seal.is_doubted
+            && !starts_standby
             && self.memory.fence == FenceState::Armed
             && let Process::Running(postmaster) = self.server.process
             && self.memory.seal.suspended.replace(postmaster) != Some(postmaster)
