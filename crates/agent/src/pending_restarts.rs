@@ -74,7 +74,6 @@ pub(crate) async fn watch(
         if !is_due || status.state != State::Running || status.job.is_some() {
             continue;
         }
-        (checked, due) = (causes, Instant::now() + INTERVAL);
         if postmaster != status.observation.process.postmaster() {
             postmaster = status.observation.process.postmaster();
             known.clear();
@@ -85,12 +84,15 @@ pub(crate) async fn watch(
         };
         names.retain(|name| !is_changed_by_agent(name));
         names.extend(server.pending_update().map(|_| SERVER_VERSION.into()));
+        let done = (causes, Instant::now() + INTERVAL);
         if names == known {
+            (checked, due) = done;
             continue;
         }
         let Ok(found) = reasons(&server, deadline).await else {
             continue;
         };
+        (checked, due) = done;
         // Other reasons are known from the start of the server.
         let pending = status.pending_restart.clone().unwrap_or_default();
         let mut reasons = pending.reasons;
