@@ -382,8 +382,8 @@ rules! {
         remedy: "To replace the leader at once, run `primacy failover --candidate MEMBER`.",
     }
     SwitchoverCatchUp = "switchover.catch-up" {
-        condition: "The primary stops for a switchover when the candidate confirms WAL, has no failsafe promise, and has replayed its WAL \
-                    or comes no closer. It gives up if the candidate confirms nothing, or would exceed `--max-downtime`.",
+        condition: "The primary stops for a switchover when the candidate has read the request, confirms WAL, has no failsafe promise, and has replayed its WAL \
+                    or comes no closer. It gives up if the candidate does not read the request, confirms nothing, or would exceed `--max-downtime`.",
         reason: "After the stop, clients would wait for the same things.",
         remedy: "`primacy flush CLUSTER switchover` cancels the request. `primacy failover --candidate MEMBER` does not wait.",
     }

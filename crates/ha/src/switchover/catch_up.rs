@@ -141,16 +141,14 @@ impl CatchUp {
         }
         // A member without the store cannot take the lock, and writes would stop until the others gave up on it.
         let is_unaware = |it: &&(&MemberName, &PeerReport)| {
-            let reports_it = cluster
-                .member(it.0)
-                .is_some_and(|it| it.data.is_of_release(0, 8));
-            able.len() > 1 && reports_it && !it.1.has_read_request
+            let member = cluster.member(it.0);
+            member.is_some_and(|it| it.data.is_of_release(0, 8)) && !it.1.has_read_request
         };
         let unaware: Vec<_> = able.iter().filter(is_unaware).map(|it| it.0).collect();
-        let is_late = s.now.since(state.since) >= STALL_TIMEOUT;
+        let age = s.now.since(state.since);
         let is_stalled = |name: &MemberName| {
             state.candidates[name].is_silent_for(STALL_TIMEOUT, s.now)
-                || is_late && unaware.contains(&name)
+                || age >= STALL_TIMEOUT && unaware.contains(&name)
         };
         successor::rank(s, cluster, &mut able, is_stalled);
         let (name, report) = able[0];
@@ -159,8 +157,12 @@ impl CatchUp {
             true => Verdict::Refuse(format!(
                 "the candidate fell behind {postponed} times just before the stop, so its replay may exceed max_downtime"
             )),
-            false if !is_late && unaware.contains(&name) => Verdict::Unread(name.clone()),
-            false => state.judge(name, report, request, s.now),
+            false if !unaware.contains(&name) => state.judge(name, report, request, s.now),
+            // A member whose watch has failed reads the request in its next regular pass.
+            false if age < s.global.loop_wait + STALL_TIMEOUT => Verdict::Unread(name.clone()),
+            false => Verdict::Refuse(format!(
+                "{name} has not read the request within loop_wait, so it probably cannot reach the DCS. `primacy check` shows the cause"
+            )),
         };
         // Postpone only for a direct standby whose replay can advance. Blocked replay resumes only at promotion.
         let can_catch_up = state.candidates[name].has_walsender

@@ -469,9 +469,16 @@ fn switchover_peer_ineligible_after_a_failed_pre_promote() {
 }
 
 #[test]
-fn switchover_catch_up_prefers_a_member_that_has_read_the_request() {
-    for (readers, second, successor) in [("pg2 pg3", 0, "pg2"), ("pg3", 1, "pg3"), ("", 1, "pg2")] {
-        let mut w = asked(&[("pg2", Some(HERE)), ("pg3", Some(HERE))]);
+fn switchover_catch_up_needs_a_member_that_has_read_the_request() {
+    let both = [("pg2", Some(HERE)), ("pg3", Some(HERE))];
+    for (members, readers, second, successor) in [
+        (2, "pg2 pg3", 0, Some("pg2")),
+        (2, "pg3", 1, Some("pg3")),
+        (2, "", 11, None),
+        (1, "pg2", 0, Some("pg2")),
+        (1, "", 11, None),
+    ] {
+        let mut w = asked(&both[..members]);
         for member in &mut w.cluster.members {
             member.data.release = Some("0.8.0".into());
             member.data.replication_state = Some(primacy_model::ReplicationState::Streaming);
@@ -479,14 +486,16 @@ fn switchover_catch_up_prefers_a_member_that_has_read_the_request() {
         for (name, report) in w.peers.iter_mut().flatten() {
             report.as_mut().unwrap().has_read_request = readers.contains(name.as_str());
         }
-        let end = (0..3).find(|second| {
+        let end = (0..20).find(|second| {
             w.memory.catch_up = w.inspect(|s| {
                 let now = s.now + Duration::from_secs(*second);
                 crate::CatchUp::next(&crate::Situation { now, ..*s })
             });
-            hands_over(&w.step())
+            hands_over(&w.step()) || w.step() == CLEARED
         });
+        let goes_on = hands_over(&w.step());
         let chosen = w.memory.catch_up.unwrap().handover().unwrap().successor;
-        assert_eq!((end, chosen.as_str()), (Some(second), successor));
+        let chosen = goes_on.then_some(chosen.as_str());
+        assert_eq!((end, chosen), (Some(second), successor));
     }
 }
