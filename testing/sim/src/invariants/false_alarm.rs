@@ -51,6 +51,8 @@ struct Seal {
     receivers: Vec<NodeId>,
     /// Whether `/failsafe` omitted one of the `standbys`. Such a member refuses to seal.
     omits_standby: bool,
+    /// Whether the member had not yet received the leader's timeline. WAL is copied only within one timeline.
+    lacks_timeline: bool,
 }
 
 #[derive(Debug)]
@@ -104,6 +106,7 @@ pub(crate) fn seals(world: &mut World, node: NodeId, version: Version) {
         at,
         leader,
         omits_standby: !failsafe.is_empty() && !standbys.iter().all(is_listed),
+        lacks_timeline: world.servers[node].disk.branch != world.servers[leader].disk.branch,
         standbys,
         receivers: members.filter(streams).filter(flows).collect(),
     };
@@ -199,6 +202,9 @@ fn check_followers(world: &mut World, mut takeover: Takeover) {
     if takeover.followers.is_empty() {
         if takeover.seal.omits_standby {
             return world.excused_as(rare::OUTSIDE_FAILSAFE);
+        }
+        if takeover.seal.lacks_timeline {
+            return world.excused_as(rare::BEFORE_NEW_TIMELINE);
         }
         let text = format!(
             "{} has taken over, and all standbys have WAL that it lacks; {}",

@@ -22,6 +22,10 @@ pub(crate) const OUTSIDE_FAILSAFE: Rare = (
     Invariant::StandbyCanFollow,
     "a standby is not in /failsafe, and so keeps streaming",
 );
+pub(crate) const BEFORE_NEW_TIMELINE: Rare = (
+    Invariant::StandbyCanFollow,
+    "the candidate has not yet received the timeline of a new leader",
+);
 pub(crate) const REQUEST_IN_FULL_STORE: Rare = (
     Invariant::Explained,
     "the store is full, and the rate limit omits the attempts to remove a request",
@@ -31,11 +35,12 @@ pub(crate) const NO_DECISION_IN_SLOW_STORE: Rare = (
     "the store is so slow that each view is outdated before the decision",
 );
 
-pub(crate) const ALL: [Rare; 6] = [
+pub(crate) const ALL: [Rare; 7] = [
     TWIN_IN_RACE,
     TIMELINE_CREATED_AGAIN,
     UNPUBLISHED_DIVERGENCE,
     OUTSIDE_FAILSAFE,
+    BEFORE_NEW_TIMELINE,
     REQUEST_IN_FULL_STORE,
     NO_DECISION_IN_SLOW_STORE,
 ];
