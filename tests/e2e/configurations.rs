@@ -106,7 +106,7 @@ configurations! {
         .dynamic("failsafe_mode", json!(true))
         .dynamic("primary_start_timeout", json!(10))
         .dynamic("pg_cluster", json!("pg-test"))
-        .dynamic("acknowledged_problems", json!(["config.no-effect", "postgres.disk-space"]))
+        .dynamic("acknowledged_problems", json!(["config.no-effect", "postgres.disk-fills", "postgres.disk-space"]))
         .merge_dynamic("postgresql", &json!({
             "remove_data_directory_on_rewind_failure": true,
             "parameters": {

@@ -128,5 +128,8 @@ fn cluster(usual: StoreKind) -> ClusterBuilder {
         .with_short_waits()
         .postgresql("remove_data_directory_on_rewind_failure", true.into())
         // The disk of this machine may be nearly full, which must not change the result of `check`.
-        .dynamic("acknowledged_problems", ["postgres.disk-space"].into())
+        .dynamic(
+            "acknowledged_problems",
+            ["postgres.disk-fills", "postgres.disk-space"].into(),
+        )
 }

@@ -78,7 +78,7 @@ pub struct Failures {
     /// The last postmaster whose end was counted, or that the agent has killed. Many observations may show the same end.
     ended: Option<PostmasterIdentity>,
     /// The last two times when PostgreSQL ended by itself, the older one first.
-    crashes: [Option<Instant>; 2],
+    pub(crate) crashes: [Option<Instant>; 2],
     /// When PostgreSQL was last shut down cleanly by another program.
     external_stop: Option<Instant>,
     /// An observation that began before this time may show a server that the job had stopped.

@@ -77,6 +77,8 @@ pub(crate) struct Memory {
     /// The next fast shutdown removes no WAL.
     pub(crate) keeps_wal: bool,
     pub(crate) timeline_search: crate::promoting::TimelineSearch,
+    /// See [`Server::survived_crashes`].
+    pub(crate) survived_crashes: [Option<tokio::time::Instant>; 2],
     /// The postmaster seen last; it may be dead by now.
     pub(crate) postmaster: Option<PostmasterIdentity>,
     /// The latest configured settings, including address changes that wait for a restart.

@@ -109,11 +109,12 @@ impl Chooser {
             self.last_leader = facts.leader().cloned();
             self.gone_since.clear();
         }
-        // A full disk accepts a few writes whenever PostgreSQL removes a file.
+        // A full disk accepts a few writes whenever PostgreSQL removes a file. A disk that fills further has the other problem.
         let is_still_full = |entry: &NotifiedProblem, it: &Problem| {
-            entry.id == ProblemKind::CannotWrite.id()
+            let is = |kind: ProblemKind| entry.id == kind.id();
+            it.member == entry.member
+                && (is(ProblemKind::CannotWrite) || is(ProblemKind::DiskFills))
                 && it.is(ProblemKind::DiskSpace)
-                && it.member == entry.member
         };
         let gone = self.sent.problems.iter().filter(|entry| {
             entry.state != NotifiedState::Ended

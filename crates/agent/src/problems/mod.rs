@@ -6,6 +6,7 @@
 mod backups;
 mod cluster;
 mod expiry;
+mod forewarnings;
 mod ignored;
 mod list;
 mod monitor;

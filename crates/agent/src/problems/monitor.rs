@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::expiry::{self, Certificates};
 use super::list::{Change, ProblemList};
-use super::{cluster, server, steps, store, writes};
+use super::{cluster, forewarnings, server, steps, store, writes};
 use crate::diagnosis::Diagnosis;
 use crate::journal::Journal;
 use crate::overload::{self, unless_overloaded};
@@ -327,7 +327,12 @@ impl Monitor {
         }
         if status.failures.keeps_crashing() {
             findings.push(server::keeps_crashing(name, &self.collected_log().await));
+        } else {
+            let crashes = [status.failures.crashes, self.server.survived_crashes()].concat();
+            findings.extend(forewarnings::of_crashes(name, &crashes, Instant::now()));
         }
+        findings.extend(disk.as_ref().and_then(|it| forewarnings::of_disk(name, it)));
+        findings.extend(survey.and_then(|it| forewarnings::of_transaction_ids(scope, it)));
         if cluster::lacks_wal(status) {
             // The test uses the standby's slot, which must not disturb a receiver that is about to connect.
             let has_lasted = memory

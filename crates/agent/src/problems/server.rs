@@ -25,7 +25,7 @@ use crate::published::StatusSnapshot;
 const MAX_RETAINED_BYTES: u64 = 256 << 20;
 /// WAL that a slot with a consumer may retain, in multiples of `max_wal_size`, for which the disk was sized.
 const MAX_RETAINED_WAL_SIZES: u64 = 4;
-const MIN_FREE_PERCENT: u64 = 5;
+pub(super) const MIN_FREE_PERCENT: u64 = 5;
 /// Maximum time for which a file may wait for the archive. A working archive takes a file within seconds.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a diverged logical consumer is reported. The agent cannot see its repair, and a failover at night must be seen by day.

@@ -48,6 +48,7 @@ impl ProblemKind {
         matches!(
             self,
             Self::ArchiveGap
+                | Self::Crashes
                 | Self::FalseAlarm
                 | Self::LostCommits
                 | Self::RouterLoginRefused
@@ -266,6 +267,15 @@ kinds! {
     Outdated "postgres.outdated" Warning:
         "A newer release of PostgreSQL is installed on a member, but the server still runs the previous release. The update takes effect only after a restart."
         => "Run `primacy restart --rolling --pending`. It restarts the affected members one at a time, and switches over instead of restarting the leader.";
+    Crashes "postgres.crashes" Warning:
+        "PostgreSQL has crashed at least twice within the last hour on a member. Each crash closes all sessions, even if PostgreSQL recovers automatically. The problem is reported for one hour."
+        => "Search PostgreSQL's log for `terminated by signal` and `PANIC`, and the output of `dmesg` for the kernel's out-of-memory killer.";
+    DiskFills "postgres.disk-fills" Warning:
+        "More than 85 % of the disk that holds a member's data directory or WAL is in use. Above 95 %, `postgres.disk-space` is reported instead."
+        => "Enlarge the disk, or remove data. If `pg_wal` is growing, run `primacy check` to see whether a replication slot or a failing archive retains the WAL. Never delete files in `pg_wal`.";
+    TransactionAge "postgres.transaction-age" Warning:
+        "The oldest unfrozen transaction ID or multixact ID of a database is more than a billion IDs old. The problem becomes critical at 1.8 billion, because PostgreSQL refuses all writes at about 2.1 billion."
+        => "End old transactions, including prepared ones, and drop unused replication slots, because they keep `VACUUM` from freezing rows. Then run `VACUUM` in the database that `primacy check` names.";
     DiskSpace "postgres.disk-space" Warning:
         "Less than 5 % of the disk that holds a member's data directory or WAL is free. When the disk is full, writes fail, and PostgreSQL may stop."
         => "Enlarge the disk. If `pg_wal` is growing, run `primacy check` to see whether a replication slot or a failing archive retains the WAL. Never delete files in `pg_wal`.";

@@ -42,6 +42,15 @@ pub struct Survey {
     /// `VALID UNTIL` of the agent's roles for which a password is configured.
     pub password_ends: BTreeMap<String, Timestamp>,
     pub outdated_checkpoint: Option<OutdatedCheckpoint>,
+    /// `None` on a standby, which has the same ages as its primary.
+    pub oldest_database: Option<DatabaseAge>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct DatabaseAge {
+    pub name: String,
+    /// The age of its oldest unfrozen transaction id or multixact id.
+    pub age: i64,
 }
 
 /// The last checkpoint of a primary, if a transaction has ended since. An idle server skips its checkpoints.
@@ -112,6 +121,7 @@ pub struct Archiver {
 pub struct DiskSpace {
     pub directory: PathBuf,
     pub free: u64,
+    /// The used and the free bytes, without those that are reserved for root. `df` calculates its percentage from them too.
     pub total: u64,
 }
 
@@ -143,14 +153,14 @@ impl Server {
             Some(DiskSpace {
                 directory,
                 free: disk.f_bavail * disk.f_frsize,
-                total: disk.f_blocks * disk.f_frsize,
+                total: (disk.f_blocks.saturating_sub(disk.f_bfree) + disk.f_bavail) * disk.f_frsize,
             })
         };
         let fullest = self.disk("measuring the free space", deadline, move || {
             let disks = [data_dir.clone(), data_dir.join("pg_wal")]
                 .into_iter()
                 .filter_map(space);
-            Ok(disks.min_by_key(|it| it.free / it.total.div_ceil(100)))
+            Ok(disks.min_by_key(|it| it.free / it.total.div_ceil(100).max(1)))
         });
         fullest.await.ok()?
     }
@@ -240,6 +250,8 @@ fn survey_query(settings: &Settings) -> String {
             'timeout_seconds', extract(epoch FROM current_setting('checkpoint_timeout')::interval)::int) FROM pg_control_checkpoint() \
             WHERE NOT pg_is_in_recovery() AND txid_snapshot_xmax(txid_current_snapshot()) \
                 > (split_part(next_xid, ':', 1)::bigint << 32) + split_part(next_xid, ':', 2)::bigint), \
+         'oldest_database', (SELECT row_to_json(d) FROM (SELECT datname AS name, greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age \
+            FROM pg_database WHERE NOT pg_is_in_recovery() ORDER BY 2 DESC LIMIT 1) d), \
          'max_wal_size', pg_size_bytes(current_setting('max_wal_size')), \
          'router_hosts', ARRAY(SELECT DISTINCT host(client_addr) FROM pg_stat_activity
                 WHERE application_name = '{APPLICATION_NAME}' AND client_addr IS NOT NULL),

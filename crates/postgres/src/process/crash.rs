@@ -54,7 +54,16 @@ impl Server {
                     changed();
                 }
             }
+            if last == Some(Readiness::Accepting) && postmaster::is_alive(identity) {
+                let now = Some(Instant::now());
+                self.memory(|it| it.survived_crashes = [it.survived_crashes[1], now]);
+            }
         }
+    }
+
+    /// Returns the last two times when the postmaster has recovered from the crash of a child, the older one first.
+    pub fn survived_crashes(&self) -> [Option<Instant>; 2] {
+        self.memory(|it| it.survived_crashes)
     }
 
     /// Returns the bytes of WAL since the redo position, if the server is a primary that has crashed and has not replayed them all.
