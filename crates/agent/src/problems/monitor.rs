@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use primacy_config::problems::{self as configured, no_rewind};
 use primacy_config::{Effective, GucMap};
 use primacy_dcs::{Majority, Store};
@@ -31,8 +31,10 @@ use crate::upstream::conninfo;
 
 /// Time between two rounds while nothing changes. A round costs one query.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Time between two rounds while a problem is critical, so that its figures and its end appear soon.
-const CRITICAL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two rounds while a problem is critical or new, so that its figures and its end appear soon.
+const URGENT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which a problem is new. Its notification is sent within that time, and must not describe what has already ended.
+const NEW_PROBLEM_MAX_AGE: SignedDuration = SignedDuration::from_secs(90);
 /// Time between two runs of the tests that start a program or ask another member.
 const COSTLY_INTERVAL: Duration = Duration::from_secs(600);
 /// Time from a change to the next round. A failover has the server's session to itself until then.
@@ -362,7 +364,13 @@ impl Monitor {
         }
 
         let problems = memory.list.problems();
-        let is_critical = problems.iter().any(|it| it.severity == Severity::Critical);
+        let is_urgent = problems.iter().any(|it| match it.severity {
+            Severity::Critical => true,
+            Severity::Warning => {
+                (it.since).is_some_and(|at| wall.duration_since(at) < NEW_PROBLEM_MAX_AGE)
+            }
+            Severity::Acknowledged => false,
+        });
         let diagnosis = Diagnosis {
             last_backup: memory.backups.last_backup(),
             restorable: memory.backups.periods(status),
@@ -380,12 +388,7 @@ impl Monitor {
             .shell
             .send(Request::Diagnosed(Arc::new(diagnosis)))
             .await;
-        let regular = Instant::now()
-            + if is_critical {
-                CRITICAL_INTERVAL
-            } else {
-                INTERVAL
-            };
+        let regular = Instant::now() + if is_urgent { URGENT_INTERVAL } else { INTERVAL };
         let regular = facts.promise_end.map_or(regular, |end| regular.min(end));
         memory
             .list

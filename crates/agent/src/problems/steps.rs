@@ -23,8 +23,16 @@ pub(super) fn problems(status: &StatusSnapshot) -> Vec<Problem> {
             && it.attempt.kind != StepKind::Checkpoint
             && (has_store || it.attempt.is_vital)
     };
+    let awaits_wal_level =
+        (status.pending_restart.as_ref()).is_some_and(|it| it.reasons.contains_key("wal_level"));
     let problem = |FailedStep { attempt, error, .. }: &FailedStep| {
-        let text = format!("a step keeps failing on {name}: {}: {error}", attempt.name);
+        let text = match attempt.kind {
+            StepKind::LogicalSlots(_) if awaits_wal_level => format!(
+                "the logical slots on {name} wait for a pending restart, which changes wal_level. Run `primacy restart {} --rolling --pending`",
+                status.scope
+            ),
+            _ => format!("a step keeps failing on {name}: {}: {error}", attempt.name),
+        };
         let mut problem = Problem::new(ProblemKind::StepFails, name, text);
         if attempt.is_vital && status.holds_lock(Instant::now()) {
             problem.severity = Severity::Critical;
