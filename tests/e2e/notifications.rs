@@ -101,6 +101,12 @@ mod quick {
         ] {
             ensure!(text.contains(part), "{part:?} is not in {text}");
         }
+        let event = &with(&cluster, "type", "leader")?[0]["events"][0];
+        let downtime = event["downtime_seconds"].as_f64();
+        ensure!(
+            event["planned"] == false && event["lost_commits"] == 0 && downtime > Some(0.0),
+            "{event}"
+        );
         cluster.start_agent(old)?;
         cluster.wait_healthy().await?;
         wait_for(&cluster, 1, "type", "leader").await?;

@@ -6,13 +6,14 @@ use primacy_config::local::NotifyFormat;
 use primacy_model::{MemberName, Problem};
 use serde_json::{Value, json};
 
+use super::leader_change::Explanation;
+
 #[derive(Debug, PartialEq)]
 pub(super) enum Event {
     Leader {
         from: MemberName,
         to: MemberName,
-        /// The questions and answers of `primacy why`. It is empty if no journal has the change.
-        summary: Vec<(&'static str, String)>,
+        explanation: Explanation,
     },
     Problem {
         problem: Problem,
@@ -58,7 +59,7 @@ pub(super) fn render(format: NotifyFormat, scope: &str, sender: &str, events: &[
 impl Event {
     fn lines(&self) -> Vec<String> {
         match self {
-            Event::Leader { from, to, summary } => {
+            Event::Leader { from, to, explanation: Explanation { summary, .. } } => {
                 let mut lines = vec![format!("The leader has changed from {from} to {to}.")];
                 lines.extend((summary.iter()).map(|(label, answer)| format!("{label}: {answer}")));
                 let unknown = "The cause is unknown. Run `primacy why` on a member.";
@@ -100,7 +101,14 @@ impl Event {
 
     fn document(&self) -> Value {
         match self {
-            Event::Leader { from, to, .. } => json!({"type": "leader", "from": from, "to": to}),
+            Event::Leader {
+                from,
+                to,
+                explanation: it,
+            } => json!({
+                "type": "leader", "from": from, "to": to, "planned": it.is_planned,
+                "downtime_seconds": it.downtime.map(|it| it.as_millis() as f64 / 1000.0), "lost_commits": it.lost_commits,
+            }),
             Event::Problem { problem: it, .. } => {
                 json!({"type": "problem", "id": it.id, "member": it.member, "severity": it.severity, "text": it.text})
             }

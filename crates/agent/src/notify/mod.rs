@@ -117,9 +117,13 @@ impl Notifier {
             }
             News::Leader { from, to } => {
                 let remote = self.remote(&self.effective().local);
-                let summary = leader_change::explain(&remote, &self.status, &to, from.at).await;
+                let explanation = leader_change::explain(&remote, &self.status, &to, from.at).await;
                 let from = from.name;
-                vec![Event::Leader { from, to, summary }]
+                vec![Event::Leader {
+                    from,
+                    to,
+                    explanation,
+                }]
             }
         };
         (self.courier.deliver(&self.effective().local, &events)).await

@@ -278,6 +278,29 @@ impl LeaderChange {
             && self.from != self.to
     }
 
+    /// Returns whether the change was planned, and has lost nothing. The stop of an agent is planned too, but waits for no successor.
+    pub fn is_switchover(&self) -> bool {
+        self.is_planned && !matches!(&self.loss, Loss::Counted(_, lost) if lost.may_be_missed())
+    }
+
+    /// Returns the time without writes, if a successor has ended it.
+    pub fn downtime(&self) -> Option<SignedDuration> {
+        let has_ended = !self.is_unfinished() && self.writable.or(self.promoted).is_some();
+        (has_ended && self.outage != Outage::StandbyCluster)
+            .then(|| self.ended().duration_since(self.outage_began()))
+    }
+
+    /// Returns how many acknowledged commits are missing, if that is known. After a synchronous failover, only those that waited for a
+    /// standby count.
+    pub fn lost_commits(&self) -> Option<u64> {
+        match (self.commits, &self.loss) {
+            _ if self.to.is_none() || self.outage != Outage::Takeover => None,
+            (Commits::All | Commits::Synchronous, _) => Some(0),
+            (_, Loss::Counted(_, lost)) => lost.count,
+            _ => None,
+        }
+    }
+
     /// Returns a sentence if the application may miss commits.
     pub fn loss_sentence(&self) -> Option<String> {
         match &self.loss {

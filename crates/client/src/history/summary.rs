@@ -21,13 +21,11 @@ pub fn summary(
         change.from.as_deref().unwrap_or_default(),
         change.to.as_deref().unwrap_or("no leader"),
     );
-    // The stop of an agent is planned too, but does not wait for a successor.
-    let has_lost = matches!(&change.loss, Loss::Counted(_, lost) if lost.may_be_missed());
     let kind = match change.outage {
         Outage::Restart => format!("restart of PostgreSQL on {to}"),
         Outage::Restore => format!("restore on {to}"),
         _ if from == to => format!("{to} lost the leader lock, and took it again"),
-        _ if change.is_planned && !has_lost => format!("switchover from {from} to {to}"),
+        _ if change.is_switchover() => format!("switchover from {from} to {to}"),
         _ => format!("failover from {from} to {to}"),
     };
     let commits = match change.commits {
