@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use indexmap::IndexMap;
+use jiff::Timestamp;
 use primacy_model::SlotKind;
 use primacy_model::link::{Links, Site};
 use serde_json::Value;
@@ -56,6 +57,8 @@ pub struct GlobalConfig {
     /// Maximum time for which a planned stop waits for the transactions of routers. Zero turns draining off.
     pub drain_timeout: Duration,
     pub backup: crate::BackupConfig,
+    /// Until when the work on each member sends no notification.
+    pub acknowledged_members: IndexMap<String, Timestamp>,
     /// Time by which the leader race is delayed while WAL still arrives. Zero disables the delay.
     pub primary_race_backoff: Duration,
     /// Off in a standby cluster, whatever is configured.
@@ -294,6 +297,7 @@ impl GlobalConfig {
                 .get("primary_silence_timeout")
                 .is_some_and(|it| !it.is_null()),
             backup: crate::BackupConfig::parse(&dynamic, &mut read.warnings),
+            acknowledged_members: acknowledged_members(&dynamic, &mut read.warnings),
             drain_timeout: read.seconds("drain_timeout").min(DRAIN_TIMEOUT_MAX),
             primary_race_backoff: read.whole_seconds("primary_race_backoff"),
             synchronous_mode: match read.synchronous_mode() {
@@ -502,6 +506,31 @@ fn permanent_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<Strin
         }
     }
     slots
+}
+
+fn acknowledged_members(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<String, Timestamp> {
+    let mut ends = IndexMap::new();
+    let mut is_wrong = false;
+    match dynamic.get("acknowledged_members") {
+        None | Some(Value::Null) => {}
+        Some(Value::Object(entries)) => {
+            for (name, end) in entries.iter().filter(|it| !it.1.is_null()) {
+                match end.as_str().and_then(|it| it.parse().ok()) {
+                    Some(end) => _ = ends.insert(name.clone(), end),
+                    None => is_wrong = true,
+                }
+            }
+        }
+        Some(_) => is_wrong = true,
+    }
+    warnings.extend(is_wrong.then(|| {
+        Warning(
+            "an entry of acknowledged_members has no effect: it needs a member's name and a date with a time and a UTC offset, \
+             such as `pg2: 2027-03-14 06:00+01`"
+                .into(),
+        )
+    }));
+    ends
 }
 
 /// Parses `ignore_slots`. An invalid entry matches every slot, so that the agent never drops a slot that the operator meant to keep.

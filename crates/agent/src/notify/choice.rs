@@ -8,20 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use itertools::Itertools;
-use jiff::{SignedDuration, Timestamp};
-use primacy_client::check::causes;
-use primacy_client::operations::pause::has_unmanaged_primary;
+use primacy_client::check::causes::{self, Cause};
 use primacy_model::{
-    Cluster, MemberName, Notified, NotifiedLeader, NotifiedProblem, NotifiedState, Problem,
-    ProblemKind, Severity, slot_name,
+    MemberName, Notified, NotifiedLeader, NotifiedProblem, NotifiedState, Problem, ProblemKind,
+    Severity, slot_name,
 };
 use tokio::time::Instant;
 
+use super::facts::Facts;
 use super::message::Event;
 
 /// Time for which a problem must last. A restart of PostgreSQL and a switchover are shorter.
 const START_DELAY: Duration = Duration::from_secs(30);
+/// The same for a lost host whose consequences the leader's check has yet to find. That takes two checks, 15 s apart.
+const UNCHECKED_START_DELAY: Duration = Duration::from_secs(60);
 /// Time for which a problem must be gone. A new leader needs two checks, 15 s apart, to find its problems again.
 const END_DELAY: Duration = Duration::from_secs(60);
 /// The same for a problem that has returned within this time after its end. It limits a flapping problem to four messages an hour.
@@ -30,25 +30,6 @@ const RECURRING_END_DELAY: Duration = Duration::from_secs(3600);
 const CRITICAL_REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 /// A message also takes the changes that are due within this time, because one fault causes several problems, seconds apart.
 const GROUPING_MARGIN: Duration = Duration::from_secs(20);
-/// Time for which the sender's command must have failed before a second member sends too. It outlasts a short outage of the receiver.
-const STAND_IN_DELAY: SignedDuration = SignedDuration::from_secs(90);
-/// The problems that the keys in the store show, so that maintenance mode cannot hide them.
-const SHOWN_IN_PAUSE: [ProblemKind; 2] = [ProblemKind::NoLeader, ProblemKind::Stopped];
-
-pub(super) struct Facts<'a> {
-    pub(super) me: &'a MemberName,
-    /// `None` while this member cannot read the store.
-    pub(super) cluster: Option<&'a Cluster>,
-    /// The problems of this member, which its key may not have.
-    pub(super) own: &'a [Problem],
-    pub(super) scope: &'a str,
-    pub(super) is_paused: bool,
-    /// This member was the primary, and has not followed another leader since.
-    pub(super) is_demoted: bool,
-    pub(super) now: Instant,
-    pub(super) wall: Timestamp,
-}
-
 #[derive(Debug, PartialEq)]
 pub(super) enum News {
     Leader {
@@ -80,23 +61,17 @@ impl Chooser {
             self.sent.merge(record, facts.wall);
         }
         let problems = facts.problems();
-        self.track(facts, &problems);
+        let causes = facts.causes(&problems);
+        self.track(facts, &problems, &causes);
         if !facts.is_sender() && !facts.is_stand_in() {
             return None;
         }
-        (self.leader_news(facts)).or_else(|| self.problem_news(facts, &problems))
+        (self.leader_news(facts)).or_else(|| self.problem_news(facts, &causes))
     }
 
     /// Updates since when each problem exists, and since when each open one is gone.
-    fn track(&mut self, facts: &Facts<'_>, problems: &[Problem]) {
-        // The embedded store loses a member whose disk is full too.
-        let has_lost_host =
-            (problems.iter()).any(|it| causes::is_lost_host(it) || it.is(ProblemKind::CannotWrite));
-        let is_news = |it: &&Problem| {
-            it.severity != Severity::Acknowledged
-                && !(has_lost_host && causes::follows_lost_host(it))
-        };
-        let found = problems.iter().filter(is_news);
+    fn track(&mut self, facts: &Facts<'_>, problems: &[Problem], causes: &[Cause]) {
+        let found = causes.iter().map(|it| &it.problem);
         let found = found.map(|it| (it.id.clone(), it.member.clone()));
         let found = continued(&self.found_since, found, facts.now);
         match facts.cluster {
@@ -118,9 +93,10 @@ impl Chooser {
         };
         let gone = self.sent.problems.iter().filter(|entry| {
             entry.state != NotifiedState::Ended
-                && !problems
-                    .iter()
-                    .any(|it| entry.is_about(it) || is_still_full(entry, it))
+                && !problems.iter().any(|it| {
+                    entry.is_about(it) && !causes::predicts_quorum_loss(it)
+                        || is_still_full(entry, it)
+                })
                 && facts.would_show(entry)
         });
         let gone = gone.map(|it| (it.id.clone(), it.member.clone()));
@@ -141,19 +117,26 @@ impl Chooser {
         (from.name != to).then_some((News::Leader { from, to }, Notified { leader, problems }))
     }
 
-    fn problem_news(&self, facts: &Facts<'_>, problems: &[Problem]) -> Option<(News, Notified)> {
-        let starts = problems.iter().filter_map(|it| self.start(facts, it));
+    fn problem_news(&self, facts: &Facts<'_>, causes: &[Cause]) -> Option<(News, Notified)> {
+        let starts = causes.iter().filter_map(|it| self.start(facts, it));
         let ends = (self.sent.problems.iter()).filter_map(|it| self.end(facts, it));
         let mut changes: Vec<Change> = starts.chain(ends).collect();
         changes.retain(|it| it.due <= facts.now + GROUPING_MARGIN);
         changes.iter().find(|it| it.due <= facts.now)?;
-        let (events, problems) = changes.into_iter().map(|it| (it.event, it.entry)).unzip();
+        let (mut events, problems): (Vec<_>, _) =
+            changes.into_iter().map(|it| (it.event, it.entry)).unzip();
+        if facts.cluster.is_none() {
+            events.insert(0, Event::Isolated);
+        } else if events.iter().any(|it| matches!(it, Event::Problem { .. })) {
+            events.extend(facts.failing_verdict().map(Event::NoFailover));
+        }
         let leader = None;
         Some((News::Problems(events), Notified { leader, problems }))
     }
 
     /// Returns the start of a problem, unless the operator knows of it with this severity or a higher one.
-    fn start(&self, facts: &Facts<'_>, problem: &Problem) -> Option<Change> {
+    fn start(&self, facts: &Facts<'_>, cause: &Cause) -> Option<Change> {
+        let problem = &cause.problem;
         let (id, member) = (problem.id.clone(), problem.member.clone());
         let since = *self.found_since.get(&(id.clone(), member.clone()))?;
         let known = self.sent.problems.iter().find(|it| it.is_about(problem));
@@ -177,9 +160,12 @@ impl Chooser {
             Some(_) => return None,
         };
         Some(Change {
-            due: since + START_DELAY,
+            due: match facts.awaits_verdict(problem) {
+                true => since + UNCHECKED_START_DELAY,
+                false => since + START_DELAY,
+            },
             event: Event::Problem {
-                problem: problem.clone(),
+                cause: cause.clone(),
                 is_recurring: state == NotifiedState::Recurring,
             },
             entry: NotifiedProblem {
@@ -241,85 +227,4 @@ fn continued(
         (key, start)
     };
     keys.map(with_start).collect()
-}
-
-impl Facts<'_> {
-    fn leader(&self) -> Option<&MemberName> {
-        self.cluster?.leader_name()
-    }
-
-    /// Returns the members that have a command, the leader first. Without the store, each member knows only itself.
-    fn senders(&self) -> Vec<&MemberName> {
-        let members = self.cluster.iter().flat_map(|it| &it.members);
-        let others = members.filter(|it| it.data.notified.is_some());
-        let names = others.map(|it| &it.name).chain([self.me]);
-        let ranked = names.sorted_by_key(|it| (Some(*it) != self.leader(), *it));
-        ranked.dedup().collect()
-    }
-
-    fn is_sender(&self) -> bool {
-        self.senders().first() == Some(&self.me)
-    }
-
-    /// Returns whether this member sends for a sender whose command keeps failing. That sender still tries too.
-    pub(super) fn is_stand_in(&self) -> bool {
-        let (Some(cluster), [sender, next, ..]) = (self.cluster, &self.senders()[..]) else {
-            return false;
-        };
-        let problems = cluster
-            .member(sender)
-            .into_iter()
-            .flat_map(|it| &it.data.problems);
-        let mut failures = problems.filter(|it| it.is(ProblemKind::NotifyFails));
-        *next == self.me
-            && failures.any(|it| {
-                it.since
-                    .is_some_and(|since| self.wall.duration_since(since) >= STAND_IN_DELAY)
-            })
-    }
-
-    /// Returns the problems that `list` shows, the absent members, and the findings of the leader's regular check.
-    fn problems(&self) -> Vec<Problem> {
-        let mut problems = self.own.to_vec();
-        if let Some(cluster) = self.cluster {
-            problems.extend(cluster.problems());
-            problems.extend(cluster.absent_members().map(causes::absent));
-            // The agents report no missing leader in maintenance mode, although only a person can then end the outage.
-            if self.is_paused && cluster.is_unlocked() && !has_unmanaged_primary(cluster) {
-                let text = "no member leads, and none is promoted in maintenance mode. Unless that is planned, run `primacy check`";
-                problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
-            }
-            // The check only predicts a loss of the majority. Under the same id, that message would suppress the one about the real loss.
-            let checked = cluster.verdict().into_iter().flat_map(|it| &it.problems);
-            problems.extend((checked.filter(|it| !it.is(ProblemKind::StoreNoMajority))).cloned());
-            problems = cluster.triage(problems);
-        } else if self.is_demoted {
-            // The message about the DCS may have been sent while the primary was still writing.
-            let text = format!(
-                "{} was the primary, and has stopped accepting writes. It cannot reach the DCS, so it does not know whether another member is the leader",
-                self.me
-            );
-            problems.push(Problem::new(ProblemKind::NoLeader, self.scope, text));
-        }
-        // The delivery of a message about this problem would end it.
-        problems.retain(|it| !(it.is(ProblemKind::NotifyFails) && *self.me == *it.member));
-        problems
-    }
-
-    /// Returns whether the problem would be reported if it still existed. In maintenance mode, the agents omit some tests.
-    fn would_show(&self, entry: &NotifiedProblem) -> bool {
-        self.cluster.is_some_and(|cluster| {
-            let slot = slot_name(&entry.member);
-            cluster.leader_member().is_some()
-                && (!self.is_paused || SHOWN_IN_PAUSE.iter().any(|it| it.id() == entry.id))
-                && cluster.absent_members().all(|it| it != slot)
-                && (!entry.needs_check || cluster.verdict().is_some())
-        })
-    }
-
-    /// Returns the time for an entry that replaces one of `former`, whose writer's clock may have been ahead.
-    fn later_than(&self, former: Option<Timestamp>) -> Timestamp {
-        let next = former.and_then(|it| it.checked_add(SignedDuration::from_millis(1)).ok());
-        next.map_or(self.wall, |it| it.max(self.wall))
-    }
 }

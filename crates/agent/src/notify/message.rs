@@ -1,6 +1,7 @@
 //! The text and the JSON document of a notification. The fields of the document are an interface.
 
 use itertools::Itertools;
+use primacy_client::check::causes::Cause;
 use primacy_client::escape;
 use primacy_config::local::NotifyFormat;
 use primacy_model::{MemberName, Problem};
@@ -16,7 +17,7 @@ pub(super) enum Event {
         explanation: Explanation,
     },
     Problem {
-        problem: Problem,
+        cause: Cause,
         is_recurring: bool,
     },
     Resolved {
@@ -33,6 +34,8 @@ pub(super) enum Event {
         id: String,
         member: String,
     },
+    /// The sentence of the leader's regular check, which has found that a failover would fail.
+    NoFailover(String),
     /// The sender cannot read the store, so the other events are only its own view.
     Isolated,
     Test,
@@ -67,13 +70,14 @@ impl Event {
                 lines
             }
             Event::Problem {
-                problem,
+                cause: Cause { problem, consequences },
                 is_recurring,
             } => {
                 let Problem {
                     severity, member, ..
                 } = problem;
                 let mut lines = vec![format!("Problem ({severity}) of {member}: {problem}")];
+                lines.extend(consequences.iter().map(|it| format!("Also, {it}")));
                 let again = "This problem has returned, so its end is reported only after it has been gone for an hour.";
                 lines.extend(is_recurring.then(|| again.to_owned()));
                 lines
@@ -91,8 +95,9 @@ impl Event {
                 "The member {member} has not returned. The cluster no longer waits for it, because it was removed with `primacy forget`, \
                  or has been absent for member_slots_ttl [{id}]"
             )],
+            Event::NoFailover(text) => vec![text.clone()],
             Event::Isolated => vec![
-                "This member cannot reach the DCS, and reports only its own view. Before you act, check whether the other members are working without it."
+                "This member cannot reach the DCS, so it reports only on itself. The other members may be working without it. Before you act, run `primacy check` on one of them."
                     .to_owned(),
             ],
             Event::Test => vec!["This is a test of notify.command.".to_owned()],
@@ -109,9 +114,13 @@ impl Event {
                 "type": "leader", "from": from, "to": to, "planned": it.is_planned,
                 "downtime_seconds": it.downtime.map(|it| it.as_millis() as f64 / 1000.0), "lost_commits": it.lost_commits,
             }),
-            Event::Problem { problem: it, .. } => {
-                json!({"type": "problem", "id": it.id, "member": it.member, "severity": it.severity, "text": it.text})
+            Event::Problem { cause, .. } => {
+                let mut document = problem_document(&cause.problem);
+                document["consequences"] =
+                    cause.consequences.iter().map(problem_document).collect();
+                document
             }
+            Event::NoFailover(text) => json!({"type": "no-failover", "text": text}),
             Event::Resolved { id, member } => {
                 json!({"type": "resolved", "id": id, "member": member})
             }
@@ -121,4 +130,8 @@ impl Event {
             Event::Test => json!({"type": "test"}),
         }
     }
+}
+
+fn problem_document(it: &Problem) -> Value {
+    json!({"type": "problem", "id": it.id, "member": it.member, "severity": it.severity, "text": it.text})
 }

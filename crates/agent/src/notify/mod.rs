@@ -4,6 +4,7 @@
 
 mod choice;
 mod delivery;
+mod facts;
 mod leader_change;
 mod message;
 #[cfg(test)]
@@ -22,8 +23,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::choice::{Chooser, Facts, News};
+use self::choice::{Chooser, News};
 pub(crate) use self::delivery::{Courier, DeliveryError};
+use self::facts::Facts;
 use self::message::Event;
 use crate::published::StatusSnapshot;
 use crate::request::Request;
@@ -68,6 +70,8 @@ impl Notifier {
         let (mut published, mut failing_since) = (None, None);
         loop {
             let (status, now) = (Arc::clone(&self.status.borrow()), Instant::now());
+            let wall = Timestamp::now();
+            let acknowledged = status.global.acknowledged_members.iter();
             let facts = Facts {
                 me: &status.name,
                 cluster: status.view(now),
@@ -75,8 +79,14 @@ impl Notifier {
                 scope: &status.scope,
                 is_paused: status.global.pause,
                 is_demoted: status.is_former_primary && status.role != Role::Primary,
+                is_primary: matches!(status.role, Role::Primary | Role::StandbyLeader),
+                acknowledged: Vec::from_iter(
+                    acknowledged
+                        .filter(|it| wall < *it.1)
+                        .map(|it| it.0.as_str()),
+                ),
                 now,
-                wall: Timestamp::now(),
+                wall,
             };
             let due = chooser.next(&facts);
             let mut pause = INTERVAL;
@@ -110,11 +120,7 @@ impl Notifier {
 
     async fn send(&self, news: News) -> Result<(), DeliveryError> {
         let events = match news {
-            News::Problems(mut events) => {
-                let is_isolated = self.status.borrow().view(Instant::now()).is_none();
-                events.extend(is_isolated.then_some(Event::Isolated));
-                events
-            }
+            News::Problems(events) => events,
             News::Leader { from, to } => {
                 let remote = self.remote(&self.effective().local);
                 let explanation = leader_change::explain(&remote, &self.status, &to, from.at).await;

@@ -19,6 +19,7 @@ struct World {
     has_store: [bool; 3],
     is_paused: bool,
     is_demoted: [bool; 3],
+    acknowledged: Vec<&'static str>,
     start: Instant,
     second: u32,
 }
@@ -39,6 +40,15 @@ fn problem(kind: ProblemKind, member: &str) -> Problem {
     }
 }
 
+/// Returns the findings of the check after one of three voting members is lost.
+fn without(name: &str) -> Vec<Problem> {
+    vec![
+        causes::absent(name),
+        Problem::new(ProblemKind::Indispensable, "pg2", "text"),
+        Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, "text").about("pg1"),
+    ]
+}
+
 impl World {
     fn new() -> Self {
         let mut world = World {
@@ -47,6 +57,7 @@ impl World {
             own: Default::default(),
             is_paused: false,
             is_demoted: [false; 3],
+            acknowledged: Vec::new(),
             has_store: [true; 3],
             start: Instant::now(),
             second: 0,
@@ -79,7 +90,7 @@ impl World {
     fn judge(&mut self, problems: Option<Vec<Problem>>) {
         self.cluster.members[0].data.verdict = problems.map(|problems| Verdict {
             at: Timestamp::UNIX_EPOCH,
-            works: false,
+            works: !problems.iter().any(|it| it.severity == Severity::Critical),
             text: String::new(),
             problems,
         });
@@ -99,6 +110,8 @@ impl World {
                 scope: "shop",
                 is_paused: self.is_paused,
                 is_demoted: self.is_demoted[index],
+                is_primary: self.cluster.is_led_by(&me) && !self.is_demoted[index],
+                acknowledged: self.acknowledged.clone(),
                 now: self.start + Duration::from_secs(self.second.into()),
                 wall,
             };
@@ -127,10 +140,17 @@ impl World {
 
 fn abridged(news: News) -> String {
     let word = |event| match event {
-        Event::Problem { problem, .. } => format!("+{}", problem.id),
+        Event::Problem { cause, .. } => {
+            let Problem { id, severity, .. } = cause.problem;
+            match ProblemKind::find(&id).unwrap().severity() == severity {
+                true => format!("+{id}"),
+                false => format!("+{id} ({severity})"),
+            }
+        }
         Event::Resolved { id, .. } => format!("-{id}"),
         Event::Expired { id, .. } => format!("{id} expired"),
         Event::Left { member, .. } => format!("{member} has left"),
+        Event::NoFailover(_) => "NoFailover".into(),
         other => format!("{other:?}"),
     };
     match news {
@@ -179,7 +199,7 @@ fn a_warning_that_becomes_critical_is_sent_again() {
     world.own[1] = vec![problem(ProblemKind::StepFails, "pg2")];
     world.expect(40, &["pg1: +member.step-fails"]);
     world.own[1][0].severity = Severity::Critical;
-    world.expect(40, &["pg1: +member.step-fails"]);
+    world.expect(40, &["pg1: +member.step-fails (critical)"]);
     for severity in [Severity::Warning, Severity::Critical] {
         world.own[1][0].severity = severity;
         world.expect(100, &[]);
@@ -193,14 +213,11 @@ fn a_lost_standby_gives_one_message_and_ends_none_of_its_problems() {
     world.expect(40, &["pg1: +postgres.disk-space"]);
     world.own[0] = vec![problem(ProblemKind::StoreMemberSilent, Problem::STORE)];
     world.expect(10, &[]);
+    world.cluster.members[0].data.release = Some("0.8.0".into());
     world.stop(2);
-    world.expect(40, &["pg1: +member.stopped"]);
-    world.judge(Some(vec![
-        causes::absent("pg3"),
-        Problem::new(ProblemKind::Indispensable, "pg2", "text"),
-        Problem::new(ProblemKind::StoreNoMajority, Problem::STORE, "text").about("pg1"),
-    ]));
-    world.expect(600, &[]);
+    world.expect(35, &[]);
+    world.judge(Some(without("pg3")));
+    world.expect(600, &["pg1: +member.stopped (critical) NoFailover"]);
     world.start(2);
     world.own[0].clear();
     world.expect(40, &[]);
@@ -310,7 +327,11 @@ fn without_the_store_each_member_sends_and_the_end_comes_once() {
     let mut world = World::new();
     world.has_store = [false; 3];
     world.own = NAMES.map(|it| vec![problem(ProblemKind::StoreUnreachable, it)]);
-    let each = NAMES.map(|it| format!("{it}: +store.unreachable"));
+    let each = [
+        "pg1: Isolated +store.unreachable",
+        "pg2: Isolated +store.unreachable (warning)",
+        "pg3: Isolated +store.unreachable (warning)",
+    ];
     assert_eq!(world.run(600), each);
     (world.has_store, world.own) = ([true; 3], Default::default());
     let end = "pg1: -store.unreachable -store.unreachable -store.unreachable";
@@ -353,10 +374,11 @@ async fn the_text_of_a_member_stays_text() {
         trace.display()
     );
     let events = [Event::Problem {
-        problem: Problem {
+        cause: Problem {
             text: text.clone(),
             ..problem(ProblemKind::StartFailed, "pg\n2")
-        },
+        }
+        .into(),
         is_recurring: false,
     }];
     let receive = async |format| {
@@ -455,10 +477,87 @@ fn a_primary_that_has_bridged_an_outage_of_the_store_reports_its_stop() {
     let mut world = World::new();
     world.has_store = [false; 3];
     world.own[0] = vec![problem(ProblemKind::StoreUnreachable, "pg1")];
-    world.expect(300, &["pg1: +store.unreachable"]);
+    world.expect(300, &["pg1: Isolated +store.unreachable"]);
     world.is_demoted[0] = true;
-    world.expect(300, &["pg1: +cluster.no-leader"]);
+    world.expect(300, &["pg1: Isolated +cluster.no-leader"]);
     (world.has_store, world.is_demoted) = ([true; 3], [false; 3]);
     world.own[0].clear();
     world.expect(300, &["pg1: -store.unreachable -cluster.no-leader"]);
+}
+
+#[test]
+fn a_standby_that_is_cut_off_sends_a_warning_about_itself() {
+    let mut world = World::new();
+    world.has_store[2] = false;
+    world.own[2] = vec![
+        problem(ProblemKind::StoreNoMajority, Problem::STORE),
+        problem(ProblemKind::RouterLost, "shop"),
+    ];
+    world.expect(600, &["pg3: Isolated +store.no-majority (warning)"]);
+}
+
+#[test]
+fn a_lost_witness_is_critical_and_hides_no_loss_of_the_majority() {
+    let mut world = World::new();
+    world.own[0] = vec![problem(ProblemKind::StoreMemberSilent, Problem::STORE)];
+    world.judge(Some(without("pg3").split_off(2)));
+    world.expect(600, &["pg1: +store.member-silent (critical) NoFailover"]);
+    world.has_store = [false; 3];
+    world.own[0] = vec![problem(ProblemKind::StoreNoMajority, Problem::STORE)];
+    world.expect(600, &["pg1: Isolated +store.no-majority"]);
+}
+
+#[test]
+fn a_patch_night_sends_only_its_changes_of_leader() {
+    let mut world = World::new();
+    world.acknowledged = NAMES.into();
+    world.own[0] = vec![problem(ProblemKind::Versions, "shop")];
+    for index in [2, 1] {
+        world.own[index] = vec![problem(ProblemKind::Outdated, NAMES[index])];
+        world.expect(100, &[]);
+        world.stop(index);
+        world.judge(Some(without(NAMES[index])));
+        world.expect(600, &[]);
+        world.own[index].clear();
+        world.start(index);
+        world.judge(Some(Vec::new()));
+    }
+    world.expect(5, &[]);
+    world.lead(Some("pg2"));
+    world.stop(0);
+    world.expect(600, &["pg2: pg1 to pg2"]);
+    world.acknowledged.clear();
+    world.expect(600, &["pg2: +member.stopped"]);
+}
+
+#[test]
+fn an_acknowledgement_hides_no_second_failure() {
+    let night = || {
+        let mut world = World::new();
+        world.acknowledged = NAMES.into();
+        world.stop(2);
+        world.expect(600, &[]);
+        world
+    };
+    let no_candidate = vec![problem(ProblemKind::NoCandidate, "shop")];
+    let mut world = night();
+    world.own[0].clone_from(&no_candidate);
+    world.expect(600, &["pg1: +cluster.no-candidate"]);
+
+    let mut world = night();
+    world.own[1] = vec![problem(ProblemKind::CannotWrite, "pg2")];
+    world.expect(600, &["pg1: +postgres.cannot-write"]);
+
+    let mut world = night();
+    world.stop(1);
+    world.own[0].clone_from(&no_candidate);
+    let expected = "pg1: +member.stopped +cluster.no-candidate +member.stopped";
+    world.expect(600, &[expected]);
+
+    // With two members, the work itself leaves no candidate.
+    let mut world = night();
+    world.stop(1);
+    world.cluster.status.retain_slots.retain(|it| it != "pg2");
+    world.own[0] = no_candidate;
+    world.expect(600, &[]);
 }

@@ -97,14 +97,10 @@ fn consequence(status: &StatusSnapshot) -> String {
         .filter(|_| status.role == Role::Primary && !status.global.pause)
     {
         None if status.is_former_primary && status.role != Role::Primary => {
-            ". This member was the primary, and has stopped accepting writes. No failover is possible without the DCS".into()
+            ". This member was the primary, and has stopped accepting writes".into()
         }
-        None if status.global.pause || status.global.failsafe_mode => {
-            ". No failover is possible".into()
-        }
-        None => {
-            ". No failover is possible, and a primary without the DCS stops accepting writes".into()
-        }
+        None if status.role == Role::Primary => String::new(),
+        None => ". This member cannot be promoted without the DCS".into(),
         Some(_) if status.global.failsafe_mode => {
             ". This primary continues while all other members respond (failsafe mode)".into()
         }

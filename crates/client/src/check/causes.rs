@@ -2,15 +2,25 @@
 
 use std::net::IpAddr;
 
-use primacy_model::{Problem, ProblemKind};
+use primacy_model::{Cluster, Problem, ProblemKind, Severity};
 
 /// The subject of a problem of a member whose agent is gone.
 pub const HOST: &str = "host";
 
 /// A problem, with those that it explains.
+#[derive(Clone, Debug, PartialEq)]
 pub struct Cause {
     pub problem: Problem,
     pub consequences: Vec<Problem>,
+}
+
+impl From<Problem> for Cause {
+    fn from(problem: Problem) -> Self {
+        Cause {
+            problem,
+            consequences: Vec::new(),
+        }
+    }
 }
 
 /// Returns the problem of a member whose key is gone.
@@ -30,33 +40,41 @@ pub fn is_lost_host(problem: &Problem) -> bool {
 pub fn follows_lost_host(problem: &Problem) -> bool {
     problem.is(ProblemKind::StoreMemberSilent)
         || problem.is(ProblemKind::Indispensable)
-        // With a subject, the store has its majority for now.
-        || problem.is(ProblemKind::StoreNoMajority) && !problem.subjects.is_empty()
+        || predicts_quorum_loss(problem)
 }
 
-/// Puts a lost host first, with what the store and the other members report because of it. It is as urgent as those.
+/// Returns whether the store has its majority for now, and would lose it with the host that the problem has as its subject.
+pub fn predicts_quorum_loss(problem: &Problem) -> bool {
+    problem.is(ProblemKind::StoreNoMajority) && !problem.subjects.is_empty()
+}
+
+/// Returns the problems that the keys show: those of the members, the absent members, and the findings of the leader's regular check.
+pub fn published(cluster: &Cluster) -> Vec<Problem> {
+    let mut problems = cluster.problems();
+    problems.extend(cluster.absent_members().map(absent));
+    problems.extend(cluster.verdict().iter().flat_map(|it| it.problems.clone()));
+    cluster.triage(problems)
+}
+
+/// Removes the first problem that `is_cause`, and what the store and the other members report because of a lost host. The cause is as
+/// urgent as those.
+pub fn extract(problems: &mut Vec<Problem>, is_cause: fn(&Problem) -> bool) -> Option<Cause> {
+    let is_open = |it: &Problem| is_cause(it) && it.severity != Severity::Acknowledged;
+    let mut problem = problems.remove(problems.iter().position(is_open)?);
+    let consequences = Vec::from_iter(problems.extract_if(.., |it| follows_lost_host(it)));
+    let severities = consequences.iter().map(|it| it.severity);
+    problem.severity = severities.fold(problem.severity, Ord::min);
+    Some(Cause {
+        problem,
+        consequences,
+    })
+}
+
+/// Puts a lost host first, with its consequences.
 pub fn grouped(problems: &[Problem]) -> Vec<Cause> {
     let mut problems = problems.to_vec();
-    let lost = problems
-        .iter()
-        .position(|it| is_lost_host(it) && it.severity != primacy_model::Severity::Acknowledged)
-        .map(|index| {
-            let mut problem = problems.remove(index);
-            let follows = |it: &mut Problem| follows_lost_host(it);
-            let consequences: Vec<Problem> = problems.extract_if(.., follows).collect();
-            problem.severity = consequences
-                .iter()
-                .map(|it| it.severity)
-                .fold(problem.severity, Ord::min);
-            Cause {
-                problem,
-                consequences,
-            }
-        });
-    let others = merged(&problems).into_iter().map(|problem| Cause {
-        problem,
-        consequences: Vec::new(),
-    });
+    let lost = extract(&mut problems, is_lost_host);
+    let others = merged(&problems).into_iter().map(Cause::from);
     let mut causes = Vec::from_iter(lost.into_iter().chain(others));
     causes.sort_by_key(|it| it.problem.severity);
     causes

@@ -121,6 +121,8 @@ pub(super) static GROUPS: &[Group] = &[
         origin: Primacy,
         sections: &[("", "")],
         settings: settings! {
+            "acknowledged_members" Unchecked(&Map), Unset, Live =>
+                "The members on which you are working, each with the time at which that work ends, such as `{pg2: 2027-03-14 06:00+01}`. Until then, the warnings of such a member and its absence send no notification, unless a second member is missing too.";
             "acknowledged_problems" Unchecked(&TEXTS), Unset, Live =>
                 "Ids of the warnings that you have decided to accept. These warnings stay visible, but they neither affect the exit status of `primacy check` nor trigger alerts. You cannot acknowledge a critical problem.";
         },
