@@ -211,6 +211,16 @@ pub(crate) fn member_source(member: &Member, leads: bool) -> Option<Source> {
     })
 }
 
+/// Returns whether another member leads while this one creates a cluster. The new server would be a second primary.
+pub(crate) fn is_overtaken(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> bool {
+    let Some(leader) = cluster.leader_name().filter(|it| *it != s.me()) else {
+        return false;
+    };
+    why.record(Rule::BootstrapOvertaken, format!("{leader} leads already"));
+    why.summary("giving up the bootstrap");
+    true
+}
+
 /// Continues the bootstrap after the first start of the new cluster.
 pub(crate) fn after_first_start(
     s: &Situation<'_>,
@@ -224,6 +234,9 @@ pub(crate) fn after_first_start(
         }
         why.record(Rule::BootstrapFailed, "the new cluster did not come up");
         why.summary("failed to bootstrap cluster");
+        return Step::Store(StoreStep::CancelBootstrap);
+    }
+    if is_overtaken(s, cluster, why) {
         return Step::Store(StoreStep::CancelBootstrap);
     }
     if phase == BootstrapPhase::Succeeded {
@@ -279,10 +292,6 @@ fn publish_new_cluster(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) 
     match cluster.leader_name() {
         None => Step::Store(StoreStep::AcquireLeader { failover: None }),
         // The response to the acquisition was lost.
-        Some(leader) if leader == s.me() => Step::Local(LocalStep::ForgetBootstrap),
-        Some(leader) => {
-            why.record(Rule::BootstrapOvertaken, format!("{leader} leads already"));
-            Step::Store(StoreStep::CancelBootstrap)
-        }
+        Some(_) => Step::Local(LocalStep::ForgetBootstrap),
     }
 }

@@ -64,6 +64,10 @@ fn bootstrap_overtaken_by_another_member() {
         led.because(Rule::BootstrapOvertaken),
         Step::Store(StoreStep::CancelBootstrap)
     );
+    for job in [Job::Bootstrap, Job::PostBootstrap] {
+        let running = done(|w| w.cluster.leader = Some(leader("pg2"))).job(job);
+        assert_eq!(running.because(Rule::BootstrapOvertaken), Step::CancelJob);
+    }
     let initialized = done(|w| {
         w.cluster.initialize = Initialize::parse("7710395762296189999");
         w.cluster.leader = None;

@@ -13,7 +13,7 @@ use crate::reasons::{NeedsPeerReports, Reasons, RuleResult};
 use crate::rules::Rule;
 use crate::situation::Situation;
 use crate::switchover::handover::{self, Handover};
-use crate::{follow, replication, switchover};
+use crate::{bootstrap, follow, replication, switchover};
 
 /// Maximum time to wait for a standby that starts without the upstream that it should have. Most starts take a tenth of it.
 const WRONG_UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,6 +130,12 @@ pub(crate) fn decide(
             Rule::StartLockLost,
             "the lock was lost while PostgreSQL was being started as a primary",
         );
+        return Ok(Step::CancelJob);
+    }
+
+    if matches!(job.job, Job::Bootstrap | Job::PostBootstrap)
+        && bootstrap::is_overtaken(s, cluster, why)
+    {
         return Ok(Step::CancelJob);
     }
 
