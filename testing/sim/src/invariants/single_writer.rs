@@ -84,6 +84,10 @@ pub(crate) fn replaced_in_pause(world: &World, node: NodeId) -> Option<&'static 
 
 /// `waited` is the position of a commit that standbys have confirmed.
 pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, waited: Option<u64>) {
+    if world.servers[node].disk.unfinished && !world.store.is_led_by(node) {
+        let why = "a new cluster that has not been published";
+        return world.excused(Invariant::SingleWriter, why);
+    }
     let newest = world.clients.newest.unwrap_or(branch);
     let is_known = |position| world.history.contains(newest, u64::MAX, branch, position);
     // A leader that was deposed during a promotion may complete it after its successor's.
