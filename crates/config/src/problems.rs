@@ -44,8 +44,19 @@ pub fn of_edit(
         .iter()
         .map(|it| format!("as before this change: {it}"));
     caused.extend(crate::own_roles::lockout(old, new));
+    caused.extend(restart_for_slot(old, new, limits));
     caused.extend(older.map(Warning));
     Ok(caused)
+}
+
+fn restart_for_slot(old: &Map, new: &Map, limits: TimingLimits) -> Option<Warning> {
+    let [old, new] = [old, new].map(|it| GlobalConfig::from_dynamic(it, limits).0.permanent_slots);
+    let (name, _) = new.iter().find(|(name, slot)| {
+        slot.kind != primacy_model::SlotKind::Physical && !old.contains_key(*name)
+    })?;
+    Some(Warning(format!(
+        "the standbys restart in turn to copy the logical slot {name}, unless PostgreSQL synchronizes it. That closes their sessions"
+    )))
 }
 
 /// Returns the values that a change sets, and that the agents would ignore or replace with a default.

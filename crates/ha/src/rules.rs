@@ -982,7 +982,7 @@ rules! {
         remedy: "The consumer has a gap: copy its data again.",
     }
     SlotsCopy = "slots.copy" {
-        condition: "A replica copies logical slots that it lacks from the primary, and restarts for that.",
+        condition: "A replica copies logical slots that it lacks from the primary, and restarts for that. For a new slot, the replicas take turns.",
         reason: "PostgreSQL cannot create such slots on a standby at the required position.",
         remedy: "None.",
     }

@@ -169,6 +169,7 @@ impl Machine {
                 self.heartbeat.acquisition_unverified = false;
                 self.follow_seal(&cluster, now);
                 self.saw_failsafe_map(&cluster, now);
+                self.saw_slots(&cluster, now);
                 self.take_configuration(&cluster, now, actions);
                 self.note_management(&cluster);
                 self.view = Some(cluster);

@@ -10,9 +10,10 @@
 //! doing so for all of them while the standby has another slot with the name of one, so the agent's copies give way there.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind, slot_name};
+use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind, State, slot_name};
 
 use super::wanted::DesiredSlot;
 use super::{
@@ -27,6 +28,8 @@ use crate::{bootstrap, follow, operation};
 
 /// Passes between two searches for the primary's failover slots. Each needs a connection, and the option rarely changes.
 const SEARCH_PASSES: u32 = 6;
+/// Maximum time for which a copy waits for the restart of another standby. Meanwhile, a failover to this member would lose the slot.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first version of PostgreSQL with failover slots, as `server_version_num`.
 pub(super) const FAILOVER_SLOTS: u32 = 170_000;
 
@@ -176,7 +179,7 @@ fn copy(
             })
         })
         .collect();
-    if slots.is_empty() {
+    if slots.is_empty() || awaits_turn(s, cluster, &slots) {
         return None;
     }
     if let Some(step) = operation::leave_sync(s, cluster, why) {
@@ -199,6 +202,21 @@ fn copy(
         slots,
         upstream: Box::new(follow::upstream(s, cluster)),
     }))
+}
+
+/// Returns whether another standby should restart first. All of them see a new slot at once, so they begin one pass apart, by their names.
+fn awaits_turn(s: &Situation<'_>, cluster: &Cluster, slots: &[LogicalSlot]) -> bool {
+    let times = (slots.iter()).filter_map(|it| s.memory.slots.published_at.get(&it.name));
+    let Some(age) = times.map(|at| s.now.since(*at)).max() else {
+        return false;
+    };
+    let earlier = Vec::from_iter(s.others(cluster).filter(|it| {
+        it.name < *s.me() && !cluster.is_led_by(&it.name) && !it.data.tags.nofailover()
+    }));
+    let delay = s.global.loop_wait * earlier.len() as u32;
+    let mut states = earlier.iter().filter_map(|it| it.data.state);
+    let is_restarting = states.any(|it| matches!(it, State::Restarting | State::Starting));
+    age < delay || is_restarting && age < delay + TURN_TIMEOUT
 }
 
 /// Requests the primary's slots if a local one is not known to be safe, or if the primary may have failover slots that are not synchronized.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use primacy_model::{Observation, Process, SlotKind};
+use primacy_model::{Cluster, Observation, Process, SlotKind};
 
 use super::state::{PrimaryConsumers, SlotFindings, SlotsProgress};
 use crate::decision::{BackgroundStep, Job, LogLevel};
@@ -47,6 +47,16 @@ pub(crate) fn observe(slots: &mut SlotsProgress, observation: &Observation) {
 }
 
 impl Machine {
+    pub(crate) fn saw_slots(&mut self, cluster: &Cluster, now: Moment) {
+        let known = &mut self.memory.slots.published_at;
+        known.retain(|name, _| cluster.status.slots.contains_key(name));
+        for name in cluster.status.slots.keys() {
+            if !known.contains_key(name) {
+                known.insert(name.clone(), now);
+            }
+        }
+    }
+
     pub(crate) fn begin_slot_work(&mut self, step: &BackgroundStep, now: Moment) {
         let slots = &mut self.memory.slots;
         match step {

@@ -26,6 +26,8 @@ pub struct SlotsProgress {
     pub stuck: BTreeSet<String>,
     /// Earliest time for the next copy of each slot, because a copy restarts the server. Whether a copy is needed is observed.
     pub copy_at: BTreeMap<String, Moment>,
+    /// When this agent first saw each slot in `/status`. A slot that leaves that key leaves this map too.
+    pub published_at: BTreeMap<String, Moment>,
     /// Logical slots of this standby that may lack catalog rows if they were used after a promotion, with the
     /// `catalog_xmin` of the primary's slot when the primary began to hold rows back for this standby.
     pub unready: BTreeMap<String, Option<u64>>,

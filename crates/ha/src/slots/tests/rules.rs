@@ -1088,6 +1088,27 @@ fn slots_change_drops_a_copy_that_blocks_synchronization() {
 }
 
 #[test]
+fn slots_copy_restarts_the_standbys_in_turn() {
+    use primacy_model::State::{Restarting, Running};
+    for (me, age, pg2, copies) in [
+        ("pg2", 0, Running, true),
+        ("pg3", 9, Running, false),
+        ("pg3", 10, Running, true),
+        ("pg3", 69, Restarting, false),
+        ("pg3", 70, Restarting, true),
+    ] {
+        let world = with_logical(me, &[]).with(|w| {
+            w.cluster.status.slots.insert("cdc".into(), Lsn(0x300));
+            w.cluster.members[1].data.state = Some(pg2);
+            let at = NOW - Duration::from_secs(age);
+            w.memory.slots.published_at.insert("cdc".into(), at);
+        });
+        let has_begun = matches!(world.step(), Step::StartJob(Job::CopyLogicalSlots { .. }));
+        assert_eq!(has_begun, copies, "{me} after {age} s");
+    }
+}
+
+#[test]
 fn slots_copy_waits_until_a_synchronous_standby_is_released() {
     let world = with_logical("pg2", &[]).sync("pg1", &["pg2"]).with(|w| {
         w.cluster.status.slots.insert("cdc".into(), Lsn(0x300));
