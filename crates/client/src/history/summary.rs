@@ -196,6 +196,8 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
         .into_iter()
         .find(|it| it.severity != Severity::Acknowledged);
     let is_journal_missing = change.missing.iter().any(|it| *it == *from);
+    // The console keeps the journal of a host that it has watched fail.
+    let is_down = is_journal_missing || cluster.member(from).is_none();
     let may_have_lost = change.is_unconfirmed();
     let is_counted = change.loss.counted_by(change.from.as_ref()).is_some();
     let is_on_disk = may_have_lost && !follows && !is_counted;
@@ -204,7 +206,7 @@ fn remaining_work(change: &LeaderChange, present: Option<&Cluster>) -> String {
         _ if cluster.is_unlocked() => {
             "no member leads. The last entry of each member below says what it waits for, and `primacy list` what you can do".into()
         }
-        _ if !follows && is_expected && is_journal_missing => match is_on_disk {
+        _ if !follows && is_expected && is_down => match is_on_disk {
             true => format!("start the host of {from}. {on_disk}"),
             false => format!("start the host of {from}, or replace it"),
         },

@@ -2,7 +2,7 @@
 
 use itertools::Itertools;
 use jiff::Timestamp;
-use primacy_client::check::causes::{HOST, absent, grouped, is_lost_host};
+use primacy_client::check::causes::{HOST, absent, grouped, is_lost_host, published};
 use primacy_client::global_config;
 use primacy_config::SynchronousMode;
 use primacy_model::{
@@ -94,9 +94,7 @@ impl Summary {
         let members = || cluster.members.iter();
 
         let last = cluster.own_history().last();
-        let mut findings = cluster.problems();
-        findings.extend(cluster.verdict().iter().flat_map(|it| it.problems.clone()));
-        let mut findings = Problem::distinct(findings);
+        let mut findings = published(cluster);
         add_conditions(&mut findings, name, cluster);
         let mut summary = Summary {
             is_paused: global.pause,
@@ -142,7 +140,11 @@ impl Summary {
 
 /// Adds what the keys show and no finding explains yet, and sorts by urgency.
 pub(super) fn add_conditions(findings: &mut Vec<Problem>, name: &str, cluster: &Cluster) {
-    let mut conditions = Vec::from_iter(cluster.absent_members().map(absent));
+    // Polling remembers a member whose key is gone, and finds it silent. `check` and the notifications call it stopped.
+    let is_absent = |name: &str| cluster.absent_members().any(|it| it == slot_name(name));
+    findings.retain(|it| !(is_lost_host(it) && is_absent(&it.member)));
+    findings.extend(cluster.triage(cluster.absent_members().map(absent).collect()));
+    let mut conditions = Vec::new();
     for Member { name, data, .. } in &cluster.members {
         let follows = !cluster.is_led_by(name) && !cluster.is_unlocked();
         // Patroni publishes `replication_state` from 3.0.4 on.

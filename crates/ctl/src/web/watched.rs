@@ -16,7 +16,7 @@ use primacy_client::history::{LeaderChange, MemberJournal, MergedJournal, align}
 use primacy_client::observe::facts::examine;
 use primacy_client::observe::journals::journal_of;
 use primacy_client::observe::overview::{MemberOverview, Observer, Overview};
-use primacy_model::{JournalEvent, MemberName, Problem, slot_name};
+use primacy_model::{JournalEvent, MemberName, Problem, Severity, slot_name};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -34,7 +34,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The same after a check that has found something. Its cause may have passed without a visible change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The same after a check without a verdict, and after the first one that has found something. Most changes of a cluster are over by then.
+/// The same after a check without a verdict, and after the first one of a changed cluster. Most changes of a cluster are over by then.
 const UNDECIDED_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum time between two checks, however often the cluster changes.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -148,18 +148,20 @@ impl Watches {
 impl Watched {
     pub(super) fn picture(&self) -> Picture {
         let mut overview = self.observer.overview();
-        let verdict = self.verdict.lock().clone();
-        let verdict = verdict
+        let last = self.verdict.lock().clone();
+        let verdict = (last.clone())
             .filter(|it| Some(&it.0) == shape(&overview).as_ref())
             .map(|it| it.1);
+        // Only the next check can show that a finding has ended.
         let mut findings = std::mem::take(&mut overview.findings);
-        findings.extend(verdict.iter().flat_map(|it| it.findings.clone()));
+        findings.extend(last.iter().flat_map(|it| it.1.findings.clone()));
+        let mut findings = Problem::distinct(findings);
         let cluster = overview.current_cluster();
         if let Some(cluster) = cluster {
             add_conditions(&mut findings, &self.id.name, cluster);
         }
-        let health = match Health::of(&findings, cluster.is_some_and(|it| global_config(it).pause))
-        {
+        let is_paused = cluster.is_some_and(|it| global_config(it).pause);
+        let health = match Health::of(&findings, is_paused) {
             _ if overview
                 .incident
                 .as_ref()
@@ -167,10 +169,10 @@ impl Watched {
             {
                 Health::Critical
             }
-            Health::Healthy if !overview.is_complete => Health::Unknown,
-            Health::Healthy if verdict.as_ref().is_some_and(|it| it.works == Some(false)) => {
-                Health::Warning
+            _ if !is_paused && verdict.as_ref().is_some_and(|it| it.works == Some(false)) => {
+                Health::Critical
             }
+            Health::Healthy if !overview.is_complete => Health::Unknown,
             health => health,
         };
         overview.findings = findings;
@@ -231,9 +233,9 @@ impl Watched {
             let sentence = report.sentence();
             due = Instant::now()
                 + match (report.status(), report.works()) {
+                    _ if !is_known => UNDECIDED_INTERVAL,
                     (0, _) => CHECK_INTERVAL,
                     (_, None) => UNDECIDED_INTERVAL,
-                    _ if !is_known => UNDECIDED_INTERVAL,
                     _ => RECHECK_INTERVAL,
                 };
             let mut problems = std::mem::take(&mut report.problems);
@@ -248,6 +250,15 @@ impl Watched {
                 let mut known = overview.findings.iter();
                 !is_silent(&new.member) && !known.any(|it| it.is_same(new))
             });
+            // A check without a verdict withholds its critical problems.
+            if let (None, Some((_, last))) = (report.works(), &*self.verdict.lock()) {
+                let critical = last
+                    .findings
+                    .iter()
+                    .filter(|it| it.severity == Severity::Critical);
+                problems =
+                    Problem::distinct(problems.into_iter().chain(critical.cloned()).collect());
+            }
             report.routers.clear();
             let verdict = Verdict {
                 backups: std::mem::take(&mut report.backups),

@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use maud::{Markup, html};
 use primacy_client::check::causes::{Cause, grouped, is_lost_host};
 use primacy_client::operations::Status;
-use primacy_model::{Problem, ProblemKind};
+use primacy_model::{Evidence, Problem, ProblemKind};
 
 use crate::web::App;
 use crate::web::summary::Health;
@@ -73,6 +73,10 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
         Some(_) => picture.health.min(Health::Warning),
         None => Health::of_verdict(verdict.and_then(|it| it.works)),
     };
+    let writable = picture.overview.members.iter().find(|it| {
+        it.leads && (it.document.as_ref()).is_some_and(|it| it.writes == Some(Evidence::Confirmed))
+    });
+    let writable = writable.map(|it| &it.member.name);
     html! {
         section class={ "card verdict " (health.name()) } data-key="verdict" {
             (symbol(health))
@@ -94,6 +98,7 @@ pub(super) fn verdict(picture: &Picture) -> Markup {
                     h2 { "Checking whether a failover would work…" }
                     p.muted { "Each member tests its server." }
                 }
+                @if let (None, Some(name)) = (incident, writable) { p data-key="writes" { "Writes work on " (name) "." } }
             }
         }
     }
