@@ -159,7 +159,7 @@ async fn a_switchover_needs_its_confirmation(
     browser.click("button").await?;
     browser.wait_for(".node.leader .name", name).await?;
     browser
-        .wait_for(".jobs", "Successfully switched over")
+        .wait_for(".tabs + [data-key=jobs]", "Successfully switched over")
         .await
 }
 
@@ -172,12 +172,20 @@ async fn settings_are_edited(browser: &Browser) -> Result<()> {
     browser.click("button").await?;
     browser.wait_for(".added", "max_connections: 50").await?;
     browser.screenshots("review").await?;
-    browser
-        .press("#confirmation", &format!("e2e{ENTER}"))
-        .await?;
+    browser.click("[name=back]").await?;
+    browser.wait_for("textarea", "max_connections: 50").await?;
+    browser.click("button").await?;
+    browser.press("#confirmation", "e2e").await?;
+    let twice = "let sent = 0;
+        addEventListener('submit', it => sent += !it.defaultPrevented);
+        for (const _ of [1, 2]) document.querySelector('button').click();
+        return sent";
+    ensure!(browser.run(twice).await? == 1);
     browser
         .wait_for("[data-key=pending]", "max_connections 40 → 50")
         .await?;
+    browser.wait_for("[data-key=pending] a", "Restart").await?;
+    browser.wait_for(".jobs li:only-child", "done").await?;
     browser.screenshots("settings").await
 }
 
@@ -290,6 +298,7 @@ async fn the_headline_follows_a_lost_host() -> Result<()> {
     browser
         .wait_for(".verdict h2", "A failover would work now")
         .await?;
+    browser.wait_for(".verdict", "Writes work on").await?;
     browser.screenshots("incident-before").await?;
 
     let old = cluster.leader().await?;

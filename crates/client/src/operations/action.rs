@@ -4,7 +4,7 @@
 //! or restart that was meant for the previous roles.
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, Member};
+use primacy_model::{Cluster, Member, State};
 use serde_json::json;
 
 use super::{Outcome, switchover, synchronous};
@@ -150,7 +150,9 @@ impl Action {
             }
             Operation::Restart => super::restart(remote, member, &json!({"role": "replica"})).await,
             Operation::Reinit => {
-                super::reinitialize(remote, member, &json!({"force": false})).await
+                // A standby that cannot start is usually in the middle of its next attempt.
+                let force = member.data.state != Some(State::CreatingReplica);
+                super::reinitialize(remote, member, &json!({"force": force})).await
             }
             Operation::Pause | Operation::Resume => {
                 super::pause::set(remote, cluster, member, self.operation == Operation::Pause).await

@@ -97,3 +97,11 @@ const confirmation = document.getElementById("confirmation");
 const enable = () => (confirmation.form.querySelector("button").disabled = confirmation.value !== confirmation.dataset.name);
 confirmation?.addEventListener("input", enable);
 if (confirmation) enable();
+
+// A double click must send a form once. The browser may show a page that it has left again.
+let isSent = false;
+addEventListener("pageshow", () => (isSent = false));
+confirmation?.form.addEventListener("submit", (event) => {
+  if (isSent) event.preventDefault();
+  isSent = true;
+});

@@ -141,6 +141,8 @@ struct Fields {
     leader: String,
     version: u64,
     settings: String,
+    /// The operator has left the review for the editor.
+    back: bool,
 }
 
 impl Fields {
@@ -239,19 +241,18 @@ async fn perform(
 }
 
 /// Reads the settings from the store itself: an edit must not begin with an old copy.
-async fn stored_settings(app: &App, watched: &Watched) -> Reply<(Map, u64, Cluster)> {
+async fn stored_settings(watched: &Watched) -> Result<(Map, u64, Cluster), String> {
     let target = target_of(&watched.id.name);
     let cluster = watched.source.remote.read(&target).await;
-    let config = cluster
-        .map_err(|it| it.to_string())
-        .and_then(|it| Ok((it.config.clone().ok_or(settings::NO_SETTINGS)?, it)));
-    let (config, cluster) = config.map_err(|it| refusal(app, StatusCode::CONFLICT, &it))?;
+    let cluster = cluster.map_err(|it| it.to_string())?;
+    let config = cluster.config.clone().ok_or(settings::NO_SETTINGS)?;
     Ok((config.value, config.version.0, cluster))
 }
 
 async fn edit(State(app): Shared, Query(address): Query<Address>) -> Reply<Markup> {
     let watched = watch_for_change(&app, &address).await?;
-    let (stored, version, _) = stored_settings(&app, &watched).await?;
+    let stored = stored_settings(&watched).await;
+    let (stored, version, _) = stored.map_err(|it| refusal(&app, StatusCode::CONFLICT, &it))?;
     let text = as_text(secrets::masked_map(&stored));
     Ok(settings::editor(&app, &watched.id, &text, version, None))
 }
@@ -270,7 +271,6 @@ struct Edit {
 
 /// Returns a valid edit, or the editor with the mistake.
 async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
-    let (stored, version, cluster) = stored_settings(app, watched).await?;
     let mistake = |text: &str| {
         let editor = settings::editor(
             app,
@@ -281,6 +281,9 @@ async fn prepare(app: &App, watched: &Watched, fields: &Fields) -> Reply<Edit> {
         );
         (StatusCode::CONFLICT, editor)
     };
+    let stored = stored_settings(watched).await;
+    let (stored, version, cluster) =
+        stored.map_err(|it| mistake(&format!("{it}. Nothing was stored.")))?;
     if version != fields.version {
         return Err(mistake(
             "Another client has changed the settings meanwhile. Nothing was stored. Cancel, and begin again.",
@@ -331,6 +334,15 @@ async fn review(
     Form(fields): Form<Fields>,
 ) -> Reply<Markup> {
     let watched = watch_for_change(&app, &address).await?;
+    if fields.back {
+        return Ok(settings::editor(
+            &app,
+            &watched.id,
+            &fields.settings,
+            fields.version,
+            None,
+        ));
+    }
     let edit = prepare(&app, &watched, &fields).await?;
     Ok(confirm::edit(
         &app,

@@ -23,6 +23,7 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
     let listing = app.stores[id.store].listing.lock();
     let listed = listing.clusters.get(&id.name);
     html! {
+        (jobs(app, picture))
         (verdict(picture))
         div.columns data-key="replication" {
             section.card.replication {
@@ -51,9 +52,8 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
                 }
             }
         }
-        // What comes and goes is below the diagram, which must stay in its place during a failover.
+        // What comes and goes by itself is below the diagram, which must stay in its place during a failover.
         (findings(&overview.findings))
-        (jobs(app, picture))
         @if let Some(cluster) = overview.current_cluster() { (progress::draw(cluster)) }
         section.card data-key="members" {
             h2 { "Members " span.count { (overview.members.len()) } }

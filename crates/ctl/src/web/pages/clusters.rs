@@ -54,7 +54,12 @@ pub(super) fn content(app: &App, address: &Address) -> Markup {
             listed,
         }));
     }
-    let counts = STATES.map(|state| (state, rows.iter().filter(|it| it.health == state).count()));
+    let counts = STATES.map(|state| {
+        (
+            state,
+            rows.iter().filter(|it| it.matches(state.name())).count(),
+        )
+    });
     let (total, filter) = (rows.len(), address.filter.to_lowercase());
     rows.retain(|row| filter.trim().is_empty() || row.matches(&filter));
     rows.sort_by(|a, b| (a.health, &a.id.name).cmp(&(b.health, &b.id.name)));
@@ -120,15 +125,18 @@ impl Row<'_> {
     /// Returns whether the row has each word of the filter. The name of a state means that state.
     fn matches(&self, filter: &str) -> bool {
         let summary = self.listed.shown();
-        let mut texts = vec![&*self.id.name, summary.mode, &summary.agents];
+        let mut texts = vec![&*self.id.name, &summary.agents];
         texts.extend(summary.members.iter().map(|it| it.name.as_str()));
         texts.extend(summary.findings.iter().flat_map(|it| [&*it.text, &it.id]));
         let text = texts.join(" ").to_lowercase();
         filter
             .split_whitespace()
             .all(|word| match STATES.iter().find(|it| it.name() == word) {
+                Some(Health::Paused) => summary.is_paused,
                 Some(state) => self.health == *state,
-                None => text.contains(word),
+                None => {
+                    text.contains(word) || summary.mode.split(' ').any(|it| it.starts_with(word))
+                }
             })
     }
 

@@ -36,7 +36,7 @@ pub(in crate::web) fn operation(
                 (findings(&picture.overview.findings))
             }
             input type="hidden" name="leader" value=[leader];
-            (question(&picture.id, title, "cluster"))
+            (question(&picture.id, title, html! { a.button href=(picture.id.url("cluster")) { "Cancel" } }))
         }
     };
     frame(app, title, Some(&picture.id), body)
@@ -65,18 +65,21 @@ pub(in crate::web) fn edit(
             }
             input type="hidden" name="version" value=(version);
             input type="hidden" name="settings" value=(text);
-            (question(id, "Store the settings", "settings"))
+            (question(id, "Store the settings", html! {
+                button name="back" value="true" formaction=(id.url("edit")) formnovalidate { "Back to the editor" }
+                a.button href=(id.url("settings")) { "Cancel" }
+            }))
         }
     };
     frame(app, "Change the settings", Some(id), body)
 }
 
-fn question(id: &ClusterId, action: &str, back: &str) -> Markup {
+fn question(id: &ClusterId, action: &str, ways_back: Markup) -> Markup {
     html! {
         div.question {
             label for="confirmation" { "To confirm, type the name of the cluster: " strong { (id.name) } }
             input id="confirmation" name="confirmation" data-name=(id.name) autocomplete="off" autocapitalize="none" spellcheck="false" required autofocus;
-            div.buttons { button.primary { (action) } a.button href=(id.url(back)) { "Cancel" } }
+            div.buttons { button.primary { (action) } (ways_back) }
         }
     }
 }

@@ -63,19 +63,20 @@ pub(super) fn content(_: &App, picture: &Picture, address: &Address) -> Markup {
             nav.card.choices aria-label="Changes of leader" {
                 h2 { "Changes of leader " span.count { (changes.len()) } }
                 @for change in changes.iter().rev().take(MAX_CHANGES) {
-                    a href=(url_of(change)) aria-current=[(Some(change) == selected).then_some("true")] {
+                    a href={ (url_of(change)) "#change" } aria-current=[(Some(change) == selected).then_some("true")] {
                         strong {
-                            @if let Some(from) = &change.from { (from) " → " }
+                            @if change.from == change.to { "Interruption on " }
+                            @else if let Some(from) = &change.from { (from) " → " }
                             (change.to.as_deref().unwrap_or("no leader"))
                         }
                         small { (clock(change.began)) @if change.is_planned { " · planned" } }
                     }
                 }
-                a href=(url(0, address.range)) aria-current=[selected.is_none().then_some("true")] {
+                a href={ (url(0, address.range)) "#change" } aria-current=[selected.is_none().then_some("true")] {
                     strong { "Newest journal entries" }
                 }
             }
-            section.card.change {
+            section.card.change id="change" {
                 @if let Some(change) = selected {
                     p.muted { (formatted(change.began, "%A, %F %T")) }
                     h2.sentence { (change.sentence()) }

@@ -13,10 +13,10 @@ use crate::web::App;
 use crate::web::summary::Health;
 use crate::web::watched::Picture;
 
-/// Number of the console's own changes that a page shows.
-const MAX_JOBS: usize = 3;
-/// Maximum time for which a page shows the result of one. The log keeps it.
+/// Maximum time for which a page shows the result of the console's last change. The log keeps it.
 const RESULT_MAX_AGE: Duration = Duration::from_secs(900);
+/// The same for a success during an incident, beside which an old success would mislead.
+const SUCCESS_MAX_AGE: Duration = Duration::from_secs(60);
 
 const REPLACEMENT: &str = "Start its host and its agent; it rejoins by itself. If the host is gone, add a new member, and run \
     `primacy forget` for this one. With the embedded store and hand-written files, run `primacy store members remove` with its address first.";
@@ -145,25 +145,23 @@ fn cause(
     }
 }
 
-/// Shows the last changes that were made in this console.
+/// Shows the last change that was made in this console, and those that still run.
 pub(super) fn jobs(app: &App, picture: &Picture) -> Markup {
-    let mut jobs = app.jobs.of(&picture.id);
-    jobs.retain(|job| match &*job.outcome.lock() {
-        // An old success must not stand beside an incident.
-        Some((_, outcome))
-            if outcome.status == Status::Done && picture.overview.incident.is_some() =>
-        {
-            false
+    let all = app.jobs.of(&picture.id).into_iter().enumerate();
+    let jobs = Vec::from_iter(all.filter(|(index, job)| match &*job.outcome.lock() {
+        None => true,
+        Some(_) if *index > 0 => false,
+        Some((at, it)) if it.status == Status::Done && picture.overview.incident.is_some() => {
+            at.elapsed() < SUCCESS_MAX_AGE
         }
         Some((at, _)) => at.elapsed() < RESULT_MAX_AGE,
-        None => true,
-    });
+    }));
     html! {
         @if !jobs.is_empty() {
             section.card data-key="jobs" {
                 h2 { "Changes from this console" }
                 ul.rows.jobs {
-                    @for job in jobs.iter().take(MAX_JOBS) {
+                    @for (_, job) in &jobs {
                         @let outcome = job.outcome.lock().clone().map(|it| it.1);
                         @let state = outcome.as_ref().map_or("running", |it| it.status.name());
                         @let health = match outcome.as_ref().map(|it| it.status) {

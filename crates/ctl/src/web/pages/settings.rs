@@ -28,7 +28,7 @@ pub(super) fn content(app: &App, picture: &Picture, _: &Address) -> Markup {
         all.into_iter().partition(|it| it.0.starts_with(PARAMETERS));
     html! {
         (jobs(app, picture))
-        (pending_restarts(cluster))
+        (pending_restarts(app, &picture.id, cluster))
         @for (title, settings) in [("Cluster", others), ("PostgreSQL parameters", parameters)] {
             @if !settings.is_empty() {
                 section.card.old[picture.overview.store_silent_since.is_some()] data-key=(title) {
@@ -98,7 +98,7 @@ fn row(key: &str, value: &Value) -> Markup {
     }
 }
 
-fn pending_restarts(cluster: &Cluster) -> Markup {
+fn pending_restarts(app: &App, id: &ClusterId, cluster: &Cluster) -> Markup {
     let members = cluster.members.iter();
     let pending = Vec::from_iter(
         members.filter_map(|it| Some((&it.name, &it.data.pending_restart.as_ref()?.reasons))),
@@ -113,6 +113,12 @@ fn pending_restarts(cluster: &Cluster) -> Markup {
                         li {
                             strong { (member) }
                             div { @for (name, (old, new)) in reasons { p { code { (name) } " " (shown(name, old)) " → " (shown(name, new)) } } }
+                            @if app.allows_changes {
+                                p.aside {
+                                    a.button href=(id.url_with("confirm", &[("operation", &"restart"), ("member", member)]))
+                                        aria-label={ "Restart: " (member) } data-key=(member) { "Restart" }
+                                }
+                            }
                         }
                     }
                 }
