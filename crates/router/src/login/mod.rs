@@ -12,6 +12,7 @@ mod hba;
 mod opening;
 mod origin;
 mod passage;
+mod places;
 mod refusal;
 mod scram;
 mod secret;
@@ -31,7 +32,6 @@ use primacy_net::{RelayAcceptor, SessionTls, TlsClient, TlsError};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 
 pub(crate) use self::admission::Admission;
 use self::admission::Role;
@@ -39,6 +39,7 @@ use self::backend::Outcome;
 use self::hba::{Applicant, Rule, Selection};
 pub(crate) use self::opening::accept;
 use self::origin::Origin;
+use self::places::Places;
 use self::refusal::{Reason, Refusal, shown};
 use self::secret::{Secret, Verifier};
 use self::startup::Replication;
@@ -50,9 +51,6 @@ use crate::socket::Socket;
 
 /// The request code of a cancel request that one router passes to another. It is never passed on again.
 pub(crate) const PASSED_CANCEL_CODE: u32 = (1234 << 16) | 5900;
-
-/// Maximum number of unauthenticated clients for whose messages the router waits. It bounds the memory that they can occupy.
-const MAX_OPEN_LOGINS: usize = 1024;
 
 /// The codes of the authentication requests.
 mod request {
@@ -102,7 +100,7 @@ pub(crate) struct Logins {
     tls: RwLock<Tls>,
     /// The last answer to a request for TLS.
     has_tls: Mutex<Option<bool>>,
-    places: Semaphore,
+    places: Places,
     /// The source of the salts of unknown roles.
     decoy_seed: [u8; 32],
     refused: [AtomicU64; Reason::LABELS.len()],
@@ -115,7 +113,7 @@ impl Logins {
             tls: RwLock::new(options.read_certificates()?),
             options,
             has_tls: Mutex::default(),
-            places: Semaphore::new(MAX_OPEN_LOGINS),
+            places: Places::new(),
             decoy_seed: rand::random(),
             refused: Default::default(),
         })

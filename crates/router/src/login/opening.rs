@@ -6,19 +6,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
-use tokio::sync::SemaphorePermit;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{Client, Ended};
 use super::refusal::{Reason, Refusal};
 use super::secret::Secret;
 use super::startup::{self, Packet, Replication, Startup};
-use super::{Failure, Identity, Logins, MAX_OPEN_LOGINS, Opening, request, set_options};
+use super::{Failure, Identity, Opening, places, request, set_options};
 use crate::Router;
 use crate::routes::Port;
 
-/// Maximum time that a connection waits while too many logins are open. A burst of real clients passes within it.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between the first attempts to log in on a server. It doubles up to [`MAX_RETRY_INTERVAL`], because each attempt may cost a fork.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,14 +32,20 @@ pub(crate) async fn accept(router: &Router, stream: TcpStream, port: Port) -> Op
     let (Ok(peer), Ok(())) = (stream.peer_addr(), set_options(&stream)) else {
         return Opening::Closed;
     };
+    let displaced = Arc::new(Notify::new());
     let mut login = Login {
+        displaced: Arc::clone(&displaced),
         router,
         port,
         client: Client::new(stream, peer),
         hold_left: router.routes.hold_timeout(),
         obstacle: None,
     };
-    match login.open().await {
+    let opened = tokio::select! {
+        opened = login.open() => opened,
+        () = displaced.notified() => Err(places::overload().into()),
+    };
+    match opened {
         Ok(opening) => return opening,
         Err(Ended::Left) => {}
         Err(Ended::Refused(refusal)) => {
@@ -61,6 +65,8 @@ struct Login<'a> {
     router: &'a Router,
     port: Port,
     client: Client,
+    /// A newer client needs this one's place.
+    displaced: Arc<Notify>,
     /// The rest of `hold_timeout`.
     hold_left: Duration,
     /// Why the last attempt on a server failed.
@@ -70,7 +76,7 @@ struct Login<'a> {
 impl Login<'_> {
     async fn open(&mut self) -> Result<Opening, Ended> {
         let logins = &self.router.logins;
-        let mut place = logins.place().await?;
+        let mut place = logins.places.take(&self.displaced).await?;
         let peer = self.client.address.ip();
         let lacks_header = logins
             .options
@@ -121,7 +127,7 @@ impl Login<'_> {
                     may_request_tls = false;
                     drop(place);
                     let has_tls = self.has_tls().await?;
-                    place = logins.place().await?;
+                    place = logins.places.take(&self.displaced).await?;
                     if has_tls {
                         may_request_gss = false;
                         self.client.encrypt(logins, is_direct).await?;
@@ -223,7 +229,7 @@ impl Login<'_> {
             match failure {
                 // The next attempt checks the secret against the role and the rules as they are then.
                 Failure::NeedsSecret(challenge) => {
-                    let _place = router.logins.place().await?;
+                    let _place = router.logins.places.take(&self.displaced).await?;
                     let secret = self.client.authenticate(&challenge).await?;
                     identity.secret = secret.ok_or_else(|| Refusal::password(&identity.user))?;
                     may_try_other_rules = port == Port::Read;
@@ -285,19 +291,6 @@ impl Login<'_> {
                 (None, _) => routes.why_no_target(self.port),
             };
             Refusal::new(Reason::NoServer, "57P03", message).into()
-        })
-    }
-}
-
-impl Logins {
-    /// Waits for the right to wait for an unauthenticated client. Logins that wait for a server do not count, so a hold refuses nobody.
-    async fn place(&self) -> Result<SemaphorePermit<'_>, Refusal> {
-        let place = timeout(QUEUE_TIMEOUT, self.places.acquire()).await;
-        place.ok().and_then(Result::ok).ok_or_else(|| {
-            let message = format!(
-                "the router already waits for {MAX_OPEN_LOGINS} clients to complete their logins"
-            );
-            Refusal::new(Reason::Overload, "53300", message)
         })
     }
 }
