@@ -84,7 +84,10 @@ pub(crate) fn replaced_in_pause(world: &World, node: NodeId) -> Option<&'static 
 
 /// `waited` is the position of a commit that standbys have confirmed.
 pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, waited: Option<u64>) {
-    if world.servers[node].disk.unfinished && !world.store.is_led_by(node) {
+    if world
+        .machine(node)
+        .is_some_and(|it| it.memory().bootstrapping.is_some())
+    {
         let why = "a new cluster that has not been published";
         return world.excused(Invariant::SingleWriter, why);
     }
