@@ -279,7 +279,14 @@ impl Api {
             let answers = ask_members(&self.peers(), urls, None).await;
             if !has_promotable_candidate(&answers, request.overrules_withdrawal(&cluster)) {
                 let action = request.action.name();
-                let text = format!("{action} is not possible: no good candidates have been found");
+                let mut text =
+                    format!("{action} is not possible: no good candidates have been found");
+                let mut reports = answers.iter();
+                if let Some((name, _)) =
+                    reports.find(|it| it.1.as_ref().is_some_and(|it| it.pre_promote_failed))
+                {
+                    text += &format!(": pre_promote has failed on {name} less than ttl ago");
+                }
                 return Err(Answer::text(412, text));
             }
         }
