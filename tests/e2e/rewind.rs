@@ -92,6 +92,35 @@ mod quick {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_waits_for_a_file_that_the_source_cannot_read() -> Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    let mut cluster = crate::cluster(StoreKind::Embedded).start().await?;
+    let old = cluster.leader().await?;
+    let ledger = TestCluster::collect([cluster.writer().await?]).await?;
+    let port = cluster.agents[old].postgres_port;
+    sql::execute(port, "create table only_here (id int)").await?;
+    diverge(&cluster, old).await?;
+    cluster.agents[old].kill_node().await?;
+    let new = cluster.wait_new_leader(old).await?;
+    let file = cluster.agents[new].data_dir().join("pg_hba.conf.old");
+    std::fs::write(&file, "private")?;
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o000))?;
+    cluster.start_agent(old)?;
+    wait_until("the refusal", cluster.timing.recovery(), async || {
+        let log = cluster.agents[old].log();
+        ensure!(log.contains("it would stop halfway") && log.contains("pg_hba.conf.old"));
+        Ok(())
+    })
+    .await?;
+    std::fs::remove_file(file)?;
+    cluster.wait_healthy().await?;
+    let log = cluster.agents[old].log();
+    ensure!(!log.contains("pg_rewind failed"), "{log}");
+    ensure_nowhere(&cluster).await?;
+    cluster.finish(ledger).await
+}
+
 /// The rewound server needs a record that the new primary has not written yet, and asks for it after the agent has stopped waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_start_after_a_rewind_from_an_idle_primary() -> Result<()> {

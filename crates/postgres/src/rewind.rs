@@ -168,6 +168,17 @@ impl Server {
         })? {
             return Ok(RewindOutcome::SourceNotReady(error.to_string()));
         }
+        let unreadable = self.unreadable_source_file(&source.conninfo, within(QUERIES_TIMEOUT));
+        if let Some(error) = unreadable.await {
+            let text = format!(
+                "it would stop halfway, because its source has a file that PostgreSQL cannot read: {error}. Fix the permissions of that file"
+            );
+            // A failed rewind may permit a clone, and pg_basebackup would stop at the same file.
+            return Ok(match self.clones_only_by_base_backup() {
+                true => RewindOutcome::SourceNotReady(text),
+                false => RewindOutcome::Failed(text),
+            });
+        }
         // pg_rewind would fail for another system, and a failed rewind may permit a new copy.
         let histories = self.read_histories(&source.conninfo, within(QUERIES_TIMEOUT));
         let histories = match histories.await {

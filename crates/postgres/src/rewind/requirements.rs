@@ -2,9 +2,11 @@
 
 use tokio::time::Instant;
 
+use super::NO_PERMISSION;
 use crate::bootstrap::connect_grant;
 use crate::process::command::Run;
-use crate::sql::connection::{literal, user};
+use crate::sql::connection::{Connection, literal, user};
+use crate::sql::conninfo::Conninfo;
 use crate::version::parse_major;
 use crate::{Error, OperationLimit, Server};
 
@@ -13,7 +15,38 @@ const FUNCTIONS: &str = "'pg_catalog.pg_ls_dir(text,boolean,boolean)', 'pg_catal
                          'pg_catalog.pg_read_binary_file(text)', \
                          'pg_catalog.pg_read_binary_file(text,bigint,bigint,boolean)'";
 
+/// Opens the files in the first two levels of the data directory, where people leave theirs. pg_rewind skips the excluded ones.
+const READ_FILES: &str = "WITH RECURSIVE files (path, depth) AS ( \
+        SELECT name, 1 FROM pg_catalog.pg_ls_dir('.', true, false) name \
+        UNION ALL SELECT path || '/' || name, 2 FROM files, pg_catalog.pg_ls_dir(CASE WHEN depth = 1 \
+            AND path !~ '^pg_(dynshmem|notify|replslot|serial|snapshots|stat_tmp|subtrans)$' \
+            AND (pg_catalog.pg_stat_file(path, true)).isdir THEN path END, true, false) name WHERE depth = 1) \
+    SELECT count(CASE WHEN NOT isdir AND size > 0 THEN pg_catalog.pg_read_binary_file(path, 0, 1, true) END) \
+    FROM files, pg_catalog.pg_stat_file(path, true) WHERE path !~ '(^|/)pgsql_tmp'";
+
 impl Server {
+    /// Returns the error about a file of the source at which pg_rewind would stop halfway. A trial that cannot run finds nothing.
+    pub(super) async fn unreadable_source_file(
+        &self,
+        source: &Conninfo,
+        deadline: Instant,
+    ) -> Option<String> {
+        let settings = self.settings();
+        let role = settings.rewind_credentials();
+        let connection = Connection::open(source, role, "Patroni", true, deadline);
+        let connection = connection.await.ok()?;
+        // A missing privilege has the same SQLSTATE.
+        let sql = format!(
+            "SELECT bool_and(has_function_privilege(name, 'EXECUTE')) FROM unnest(ARRAY[{FUNCTIONS}]) name"
+        );
+        let may_read = connection.value(&sql, deadline).await.ok()?;
+        may_read.filter(|it| it == "t")?;
+        match connection.value(READ_FILES, deadline).await {
+            Err(Error::Refused { code, problem, .. }) if code == NO_PERMISSION => Some(problem),
+            _ => None,
+        }
+    }
+
     /// Returns what would prevent a rewind of this member, or of another member to this one, each with its remedy. The server
     /// must be running.
     pub async fn rewind_problems(&self, deadline: Instant) -> Result<Vec<String>, Error> {
