@@ -35,13 +35,13 @@ pub(super) fn distances() -> impl Iterator<Item = u64> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Listing {
     pub(super) files: BTreeSet<WalFile>,
-    /// Those of them that have no content.
-    pub(super) empty: BTreeSet<WalFile>,
+    /// Those of them that have no content, or that are stored twice. pgBackRest refuses to fetch a file with a duplicate.
+    pub(super) unusable: BTreeSet<WalFile>,
     /// When each history file was stored.
     pub(super) stored_at: BTreeMap<Timeline, Timestamp>,
 }
 
-/// Files that the archive lacks, although it has later ones. An empty or damaged file counts as missing.
+/// Files that the archive lacks, although it has later ones. An empty, duplicate, or damaged file counts as missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
     Files { first: WalFile, last: WalFile },
@@ -94,7 +94,7 @@ impl Coverage {
         let listed_end = own.clone().map(|it| it.segment(size) + 1).max();
         let damaged = catalog.damaged_files(archive);
         let numbers = own
-            .filter(|it| !listing.empty.contains(it) && !damaged.contains(it))
+            .filter(|it| !listing.unusable.contains(it) && !damaged.contains(it))
             .map(|it| it.segment(size));
         let runs = numbers
             .sorted()

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use itertools::Itertools;
 use jiff::Timestamp;
 use primacy_model::{Lsn, Timeline};
 use serde_json::Value;
@@ -81,7 +82,7 @@ impl ArchiveReader {
         let mut reader = Self::open(repository, catalog, &catalog.archive).await?;
         if let Some(earlier) = earlier.filter(|it| it.path("") == reader.path("")) {
             reader.listing.files = earlier.listing.files;
-            reader.listing.empty = earlier.listing.empty;
+            reader.listing.unusable = earlier.listing.unusable;
             (reader.listing.files)
                 .retain(|it| reader.directories.contains(&WalFile { low: 0, ..*it }));
             reader.next_complete_listing = earlier.next_complete_listing;
@@ -166,11 +167,14 @@ impl ArchiveReader {
 
     /// Replaces the files of the directories that were listed.
     fn update(&mut self, was_listed: impl Fn(WalFile) -> bool, files: &[(WalFile, String, u64)]) {
-        for known in [&mut self.listing.files, &mut self.listing.empty] {
+        for known in [&mut self.listing.files, &mut self.listing.unusable] {
             known.retain(|it| !was_listed(WalFile { low: 0, ..*it }));
         }
         self.listing.files.extend(files.iter().map(|it| it.0));
-        (self.listing.empty).extend(files.iter().filter(|it| it.2 == 0).map(|it| it.0));
+        let empty = files.iter().filter(|it| it.2 == 0).map(|it| it.0);
+        let duplicates = files.iter().map(|it| it.0).sorted().dedup_with_count();
+        let duplicates = duplicates.filter(|it| it.0 > 1).map(|it| it.1);
+        self.listing.unusable.extend(empty.chain(duplicates));
     }
 
     /// Lists the files. With `since`, the result is valid only from the start of that backup on.

@@ -113,7 +113,7 @@ fn coverage(
     });
     let listing = Listing {
         files: files.collect(),
-        empty: Default::default(),
+        unusable: Default::default(),
         stored_at: stored_at
             .iter()
             .map(|it| (Timeline(it.0), at(it.1)))
