@@ -7,10 +7,10 @@ use primacy_testkit::{ClusterBuilder, Failover, StoreKind, TestCluster, wait_unt
 use serde_json::{Value, json};
 
 /// Maximum time until a message arrives. The end of a problem is sent after a minute, and a delivery is retried after 30 s.
-const TIMEOUT: Duration = Duration::from_secs(150);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Starts members whose command appends to the file `messages`. It hangs while the file `hang` exists.
-async fn start(builder: ClusterBuilder) -> Result<TestCluster> {
+pub(crate) async fn start(builder: ClusterBuilder) -> Result<TestCluster> {
     let cluster = builder.start().await?;
     let directory = cluster.agents[0].dir.display();
     let command = format!(
@@ -46,7 +46,7 @@ fn messages(cluster: &TestCluster) -> Result<Vec<Value>> {
 }
 
 /// Returns the messages that have an event with this value in this field.
-fn with(cluster: &TestCluster, field: &str, value: &str) -> Result<Vec<Value>> {
+pub(crate) fn with(cluster: &TestCluster, field: &str, value: &str) -> Result<Vec<Value>> {
     let mut found = messages(cluster)?;
     found.retain(|message| {
         let mut events = message["events"].as_array().into_iter().flatten();
@@ -194,6 +194,56 @@ async fn restarts_send_only_their_changes_of_leader() -> Result<()> {
         "{all:#?}"
     );
     wait_for(&cluster, 1, "id", "config.no-effect").await?;
+    cluster.pass();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_patch_night_sends_its_change_of_leader_and_a_second_failure() -> Result<()> {
+    let mut cluster = start(crate::cluster(StoreKind::Embedded).steady()).await?;
+    let wrong = [
+        "edit-config",
+        "--force",
+        "-s",
+        "acknowledged_members.pg1=06:00",
+    ];
+    let refusal = cluster.control(&wrong).await?;
+    ensure!(String::from_utf8(refusal.stderr)?.contains("UTC offset"));
+    for agent in &cluster.agents {
+        let entry = format!("acknowledged_members.{}=2100-03-14 06:00+01", agent.name);
+        (cluster.control_ok(&["edit-config", "--force", "-s", &entry])).await?;
+    }
+    let old = cluster.leader().await?;
+    cluster.control_ok(&["switchover", "--force"]).await?;
+    let new = cluster.wait_healthy().await?;
+    wait_for(&cluster, 1, "type", "leader").await?;
+    cluster.agents[old].sigterm(TIMEOUT).await?;
+    wait_until("the leader's check", TIMEOUT, async || {
+        ensure!(cluster.agents[new].log().contains("A failover would fail"));
+        Ok(())
+    })
+    .await?;
+
+    // The message about the stopped member would arrive before the one about this later problem.
+    let unknown = json!({"unknown": 1});
+    cluster.agents[new]
+        .send("PATCH", "/config", &unknown)
+        .await?;
+    wait_for(&cluster, 1, "id", "config.no-effect").await?;
+    let all = messages(&cluster)?;
+    ensure!(
+        all.len() == 2 && all[0]["events"][0]["planned"] == true,
+        "{all:#?}"
+    );
+    ensure!(
+        with(&cluster, "id", "member.stopped")?.is_empty(),
+        "{all:#?}"
+    );
+
+    cluster.agents[3 - old - new].kill_node().await?;
+    let text = wait_for(&cluster, 1, "id", "store.no-majority").await?;
+    let is_clear = text.contains("Problem (critical)") && !text.contains("store recover");
+    ensure!(is_clear, "{text}");
     cluster.pass();
     Ok(())
 }

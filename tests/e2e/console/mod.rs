@@ -1,5 +1,6 @@
 //! `primacy console` on real clusters and stores.
 
+mod agreement;
 mod browser;
 mod fleet;
 mod requests;
