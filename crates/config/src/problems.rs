@@ -50,9 +50,14 @@ pub fn of_edit(
 }
 
 fn restart_for_slot(old: &Map, new: &Map, limits: TimingLimits) -> Option<Warning> {
-    let [old, new] = [old, new].map(|it| GlobalConfig::from_dynamic(it, limits).0.permanent_slots);
-    let (name, _) = new.iter().find(|(name, slot)| {
-        slot.kind != primacy_model::SlotKind::Physical && !old.contains_key(*name)
+    let [old, new] = [old, new].map(|it| GlobalConfig::from_dynamic(it, limits).0);
+    // A standby cluster has no logical slots.
+    let slots = new
+        .standby_cluster
+        .is_none()
+        .then_some(&new.permanent_slots)?;
+    let (name, _) = slots.iter().find(|(name, slot)| {
+        slot.kind != primacy_model::SlotKind::Physical && !old.permanent_slots.contains_key(*name)
     })?;
     Some(Warning(format!(
         "the standbys restart in turn to copy the logical slot {name}, unless PostgreSQL synchronizes it. That closes their sessions"

@@ -284,6 +284,15 @@ fn what_tools_store_causes_no_warning() {
 }
 
 #[test]
+fn only_a_new_logical_slot_announces_restarts() {
+    let logical = "slots: {cdc: {type: logical, database: d, plugin: pgoutput}}";
+    let restarts = |old, new| warnings(old, new).concat().contains("restart in turn");
+    assert!(restarts("{}", logical));
+    assert!(!restarts(logical, logical));
+    assert!(!restarts("{}", "slots: {cdc: {type: physical}}"));
+}
+
+#[test]
 fn the_warnings_that_an_edit_causes_come_first() {
     assert_eq!(
         warnings("owner: me", "{owner: me, tlt: 40}"),
