@@ -1,5 +1,8 @@
 //! `check`, the console, and the notifications give the same severity and the same text for the same state.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+
 use anyhow::{Context, Result, ensure};
 use primacy_testkit::{Pid, Signal, StoreKind, TestCluster, processes, sql, wait_until};
 use serde_json::json;
@@ -73,7 +76,9 @@ async fn ten_states_have_one_judgement() -> Result<()> {
     ] {
         sql::execute(primary, statement).await?;
     }
-    sql::execute(standby, "SELECT pg_wal_replay_pause()").await?;
+    let private = cluster.agents[other].data_dir().join("notes");
+    std::fs::write(&private, "text")?;
+    std::fs::set_permissions(private, Permissions::from_mode(0o000))?;
     let rules = cluster.agents[other]
         .data_dir()
         .join("postgresql.auto.conf");
@@ -94,7 +99,7 @@ async fn ten_states_have_one_judgement() -> Result<()> {
         ("slot.unknown", "warning"),
         ("credentials.expiring", "warning"),
         ("postgres.transaction-age", "warning"),
-        ("replica.replay-delayed", "warning"),
+        ("postgres.unusable-file", "warning"),
         ("notify.unset", "warning"),
         ("postgres.invalid-file", "critical"),
     ] {
