@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use primacy_ha::Lease;
-
 use super::{Invariant, liveness, rare, short_outage};
 use crate::faults::{self, What};
 use crate::world::{NodeId, World};
@@ -36,10 +34,7 @@ pub(crate) fn reset(world: &mut World, node: NodeId) {
     if let Some(why) = super::first(excuses) {
         return world.excused(Invariant::HostStaysUp, why);
     }
-    let has_no_lease = world
-        .machine(node)
-        .is_some_and(|it| it.lease() == Lease::None);
-    if has_no_lease && world.active.is_empty() && world.servers[node].is_primary() {
+    if world.store.leader.is_none() && world.active.is_empty() && world.servers[node].is_primary() {
         return world.excused_as(rare::STORE_RETURNS_AT_RESET);
     }
     let text = format!(
