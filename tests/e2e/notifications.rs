@@ -201,16 +201,21 @@ async fn restarts_send_only_their_changes_of_leader() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_patch_night_sends_its_change_of_leader_and_a_second_failure() -> Result<()> {
     let mut cluster = start(crate::cluster(StoreKind::Embedded).steady()).await?;
-    let wrong = [
-        "edit-config",
-        "--force",
-        "-s",
-        "acknowledged_members.pg1=06:00",
-    ];
-    let refusal = cluster.control(&wrong).await?;
-    ensure!(String::from_utf8(refusal.stderr)?.contains("UTC offset"));
+    for (end, expected) in [
+        ("06:00+01", "UTC offset"),
+        ("2020-03-14 06:00 UTC", "in the past"),
+    ] {
+        let entry = format!("acknowledged_members.pg1={end}");
+        let refusal = cluster
+            .control(&["edit-config", "--force", "-s", &entry])
+            .await?;
+        ensure!(
+            String::from_utf8(refusal.stderr)?.contains(expected),
+            "{end}"
+        );
+    }
     for agent in &cluster.agents {
-        let entry = format!("acknowledged_members.{}=2100-03-14 06:00+01", agent.name);
+        let entry = format!("acknowledged_members.{}=2100-03-14 06:00 +0100", agent.name);
         (cluster.control_ok(&["edit-config", "--force", "-s", &entry])).await?;
     }
     let old = cluster.leader().await?;

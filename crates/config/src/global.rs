@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use jiff::Timestamp;
+use jiff::civil::Date;
 use primacy_model::SlotKind;
 use primacy_model::link::{Links, Site};
 use serde_json::Value;
@@ -509,27 +510,32 @@ fn permanent_slots(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<Strin
 }
 
 fn acknowledged_members(dynamic: &Map, warnings: &mut Vec<Warning>) -> IndexMap<String, Timestamp> {
+    let end = |value: &Value| {
+        // A time without a date would return every day.
+        let (time, offset) = primacy_model::parse_time(value.as_str()?, Date::MIN)?;
+        offset
+            .filter(|_| time.date() != Date::MIN)?
+            .to_timestamp(time)
+            .ok()
+    };
+    let mut refuse = |key: &str| {
+        warnings.push(Warning(format!(
+            "{key} has no effect: each member's name needs a date, a time, and a UTC offset, such as `pg2: 2027-03-14 06:00+01`"
+        )));
+    };
     let mut ends = IndexMap::new();
-    let mut is_wrong = false;
     match dynamic.get("acknowledged_members") {
         None | Some(Value::Null) => {}
         Some(Value::Object(entries)) => {
-            for (name, end) in entries.iter().filter(|it| !it.1.is_null()) {
-                match end.as_str().and_then(|it| it.parse().ok()) {
+            for (name, value) in entries.iter().filter(|it| !it.1.is_null()) {
+                match end(value) {
                     Some(end) => _ = ends.insert(name.clone(), end),
-                    None => is_wrong = true,
+                    None => refuse(&format!("acknowledged_members.{}", name.escape_debug())),
                 }
             }
         }
-        Some(_) => is_wrong = true,
+        Some(_) => refuse("acknowledged_members"),
     }
-    warnings.extend(is_wrong.then(|| {
-        Warning(
-            "an entry of acknowledged_members has no effect: it needs a member's name and a date with a time and a UTC offset, \
-             such as `pg2: 2027-03-14 06:00+01`"
-                .into(),
-        )
-    }));
     ends
 }
 

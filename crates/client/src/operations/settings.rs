@@ -48,6 +48,7 @@ pub async fn review(
     };
     let mistakes = problems::mistakes_of_edit(stored, edited);
     refuse(&Vec::from_iter(mistakes.into_iter().map(|it| it.0)))?;
+    refuse(&past_acknowledgements(stored, edited, remote.limits))?;
     let changed = changed_parameters(stored, edited);
     if !changed.is_empty() {
         let (results, failures): (Vec<_>, Vec<_>) =
@@ -140,6 +141,29 @@ pub fn refuse_during_upgrade(cluster: &Cluster) -> Result<(), Error> {
         Some(reason) => Err(Error::refused(format!("{reason}. Nothing was changed"))),
         None => Ok(()),
     }
+}
+
+/// Returns a mistake for each new acknowledgement that has already ended, as after a time with today's date that was meant for tomorrow.
+fn past_acknowledgements(
+    old: &Map,
+    new: &Map,
+    limits: primacy_config::TimingLimits,
+) -> Vec<String> {
+    let [old, new] = [old, new].map(|it| {
+        primacy_config::GlobalConfig::from_dynamic(it, limits)
+            .0
+            .acknowledged_members
+    });
+    let past = new
+        .iter()
+        .filter(|(name, end)| **end < jiff::Timestamp::now() && old.get(*name) != Some(*end));
+    past.map(|(name, end)| {
+        format!(
+            "acknowledged_members.{} has no effect: {end} is in the past",
+            name.escape_debug()
+        )
+    })
+    .collect()
 }
 
 fn changed_parameters(old: &Map, new: &Map) -> Map {
