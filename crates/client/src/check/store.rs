@@ -42,6 +42,7 @@ impl Facts<'_> {
                 text,
             ));
         }
+        found.extend(self.members_without_store());
         let mut states = majority
             .iter()
             .flat_map(|it| &it.members)
@@ -91,6 +92,18 @@ impl Facts<'_> {
             }
         }
         found
+    }
+
+    /// Returns a problem for each member that reaches no other running voter. Its agent reports that only after `retry_timeout`.
+    fn members_without_store(&self) -> impl Iterator<Item = Problem> {
+        self.members.keys().filter_map(|name| {
+            let view = self.of(name)?.store.as_ref()?;
+            let store = self.store.majority.as_ref()?;
+            let others = store.voters().filter(|it| it.address != view.address);
+            let are_unreached = others.map(|it| view.unreached.contains(&it.address));
+            let text = format!("{name} cannot reach any other voting member of the embedded store. Check its network and its firewall");
+            (are_unreached.reduce(|a, b| a && b)?).then(|| Problem::new(ProblemKind::StoreUnreachable, name, text))
+        })
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = &StoreView> {
