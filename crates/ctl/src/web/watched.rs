@@ -152,9 +152,12 @@ impl Watched {
         let verdict = (last.clone())
             .filter(|it| Some(&it.0) == shape(&overview).as_ref())
             .map(|it| it.1);
-        // Only the next check can show that a finding has ended.
+        // Only the next check can show that a finding has ended. Until the first one, the leader's own check stands in.
         let mut findings = std::mem::take(&mut overview.findings);
         findings.extend(last.iter().flat_map(|it| it.1.findings.clone()));
+        if let (None, Some(cluster)) = (&last, overview.current_cluster()) {
+            findings.extend(primacy_client::check::causes::published(cluster));
+        }
         let mut findings = Problem::distinct(findings);
         let cluster = overview.current_cluster();
         if let Some(cluster) = cluster {
