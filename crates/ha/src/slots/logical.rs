@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use primacy_config::SynchronousMode;
-use primacy_model::{Cluster, ReplicationSlot, Role, SlotKind, State, slot_name};
+use primacy_model::{Cluster, ReplicationSlot, ReplicationState, Role, SlotKind, State, slot_name};
 
 use super::wanted::DesiredSlot;
 use super::{
@@ -28,7 +28,7 @@ use crate::{bootstrap, follow, operation};
 
 /// Passes between two searches for the primary's failover slots. Each needs a connection, and the option rarely changes.
 const SEARCH_PASSES: u32 = 6;
-/// Maximum time for which a copy waits for the restart of another standby. Meanwhile, a failover to this member would lose the slot.
+/// Maximum time for which a copy waits until the other standbys stream. Meanwhile, a failover to this member would lose the slot.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The first version of PostgreSQL with failover slots, as `server_version_num`.
 pub(super) const FAILOVER_SLOTS: u32 = 170_000;
@@ -210,13 +210,16 @@ fn awaits_turn(s: &Situation<'_>, cluster: &Cluster, slots: &[LogicalSlot]) -> b
     let Some(age) = times.map(|at| s.now.since(*at)).max() else {
         return false;
     };
-    let earlier = Vec::from_iter(s.others(cluster).filter(|it| {
-        it.name < *s.me() && !cluster.is_led_by(&it.name) && !it.data.tags.nofailover()
+    let standbys = Vec::from_iter(s.others(cluster).filter(|it| {
+        !cluster.is_led_by(&it.name) && !it.data.tags.nofailover() && !it.data.tags.nostream()
     }));
-    let delay = s.global.loop_wait * earlier.len() as u32;
-    let mut states = earlier.iter().filter_map(|it| it.data.state);
-    let is_restarting = states.any(|it| matches!(it, State::Restarting | State::Starting));
-    age < delay || is_restarting && age < delay + TURN_TIMEOUT
+    let earlier = standbys.iter().filter(|it| it.name < *s.me());
+    let delay = s.global.loop_wait * earlier.count() as u32;
+    let all_stream = standbys.iter().all(|it| {
+        it.data.state == Some(State::Running)
+            && it.data.replication_state == Some(ReplicationState::Streaming)
+    });
+    age < delay || !all_stream && age < delay + TURN_TIMEOUT
 }
 
 /// Requests the primary's slots if a local one is not known to be safe, or if the primary may have failover slots that are not synchronized.

@@ -1090,8 +1090,9 @@ fn slots_change_drops_a_copy_that_blocks_synchronization() {
 #[test]
 fn slots_copy_restarts_the_standbys_in_turn() {
     use primacy_model::State::{Restarting, Running};
-    for (me, age, pg2, copies) in [
+    for (me, age, other, copies) in [
         ("pg2", 0, Running, true),
+        ("pg2", 0, Restarting, false),
         ("pg3", 9, Running, false),
         ("pg3", 10, Running, true),
         ("pg3", 69, Restarting, false),
@@ -1099,7 +1100,15 @@ fn slots_copy_restarts_the_standbys_in_turn() {
     ] {
         let world = with_logical(me, &[]).with(|w| {
             w.cluster.status.slots.insert("cdc".into(), Lsn(0x300));
-            w.cluster.members[1].data.state = Some(pg2);
+            for member in w
+                .cluster
+                .members
+                .iter_mut()
+                .filter(|it| it.name != *me && it.name != *"pg1")
+            {
+                member.data.state = Some(other);
+                member.data.replication_state = Some(primacy_model::ReplicationState::Streaming);
+            }
             let at = NOW - Duration::from_secs(age);
             w.memory.slots.published_at.insert("cdc".into(), at);
         });
