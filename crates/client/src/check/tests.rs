@@ -902,6 +902,18 @@ fn a_voter_that_cannot_reach_itself_does_not_count() {
 }
 
 #[test]
+fn a_member_that_reaches_no_other_voter_is_no_candidate() {
+    let cluster = cluster();
+    let mut facts = with_votes(&cluster, [Some(StoreMemberState::Follower); 3]);
+    for (address, works) in [("10.0.0.11:2380", true), ("10.0.0.12:2380", false)] {
+        let view = member(&mut facts, "pg3").store.as_mut().unwrap();
+        view.unreached.push(address.into());
+        let report = judge(&facts, Some(&"pg3".into())).settled();
+        assert_eq!(report.works(), Some(works), "{}", report.text());
+    }
+}
+
+#[test]
 fn only_a_problem_that_prevents_the_promotion_makes_it_fail() {
     let cluster = synchronous();
     for (kind, expected) in [
