@@ -29,6 +29,8 @@ pub(super) struct Facts<'a> {
     pub(super) is_primary: bool,
     /// The members whose entries in `acknowledged_members` have not ended.
     pub(super) acknowledged: Vec<&'a str>,
+    /// The same, and those whose entries have just ended. The work may outlast the slot by which the cluster remembers an absent member.
+    pub(super) expected: Vec<&'a str>,
     pub(super) now: Instant,
     pub(super) wall: Timestamp,
 }
@@ -73,6 +75,16 @@ impl Facts<'_> {
         let mut problems = self.own.to_vec();
         if let Some(cluster) = self.cluster {
             problems.extend(causes::published(cluster));
+            let missing = self.expected.iter().filter(|name| {
+                cluster
+                    .members
+                    .iter()
+                    .all(|it| slot_name(&it.name) != slot_name(name))
+            });
+            problems.extend(missing.map(|name| {
+                let text = format!("{name} has not returned, although it is in acknowledged_members. Start its host and its agent");
+                Problem::new(ProblemKind::Stopped, &slot_name(name), text).about(causes::HOST)
+            }));
             // The agents report no missing leader in maintenance mode, although only a person can then end the outage.
             if self.is_paused && cluster.is_unlocked() && !has_unmanaged_primary(cluster) {
                 let text = "no member leads, and none is promoted in maintenance mode. Unless that is planned, run `primacy check`";

@@ -37,6 +37,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time after which a message is given up. It outlasts a restart of a chat or a mail server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time after the end of an acknowledgement for which its member is missed. It lets a failed delivery be repeated.
+const ACKNOWLEDGEMENT_MAX_AGE: Duration = RETRY_TIMEOUT;
 /// Maximum time to wait for the record's file. A disk that hangs must not delay the message about it.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -71,7 +73,10 @@ impl Notifier {
         loop {
             let (status, now) = (Arc::clone(&self.status.borrow()), Instant::now());
             let wall = Timestamp::now();
-            let acknowledged = status.global.acknowledged_members.iter();
+            let ending_after = |time: Timestamp| {
+                let entries = status.global.acknowledged_members.iter();
+                Vec::from_iter(entries.filter(|it| time < *it.1).map(|it| it.0.as_str()))
+            };
             let facts = Facts {
                 me: &status.name,
                 cluster: status.view(now),
@@ -80,11 +85,8 @@ impl Notifier {
                 is_paused: status.global.pause,
                 is_demoted: status.is_former_primary && status.role != Role::Primary,
                 is_primary: matches!(status.role, Role::Primary | Role::StandbyLeader),
-                acknowledged: Vec::from_iter(
-                    acknowledged
-                        .filter(|it| wall < *it.1)
-                        .map(|it| it.0.as_str()),
-                ),
+                acknowledged: ending_after(wall),
+                expected: ending_after(wall - ACKNOWLEDGEMENT_MAX_AGE),
                 now,
                 wall,
             };

@@ -20,6 +20,7 @@ struct World {
     is_paused: bool,
     is_demoted: [bool; 3],
     acknowledged: Vec<&'static str>,
+    expected: Vec<&'static str>,
     start: Instant,
     second: u32,
 }
@@ -58,6 +59,7 @@ impl World {
             is_paused: false,
             is_demoted: [false; 3],
             acknowledged: Vec::new(),
+            expected: Vec::new(),
             has_store: [true; 3],
             start: Instant::now(),
             second: 0,
@@ -112,6 +114,7 @@ impl World {
                 is_demoted: self.is_demoted[index],
                 is_primary: self.cluster.is_led_by(&me) && !self.is_demoted[index],
                 acknowledged: self.acknowledged.clone(),
+                expected: self.expected.clone(),
                 now: self.start + Duration::from_secs(self.second.into()),
                 wall,
             };
@@ -560,4 +563,18 @@ fn an_acknowledgement_hides_no_second_failure() {
     world.cluster.status.retain_slots.retain(|it| it != "pg2");
     world.own[0] = no_candidate;
     world.expect(600, &[]);
+}
+
+#[test]
+fn a_member_is_missed_after_an_acknowledgement_that_has_outlasted_its_slot() {
+    let mut world = World::new();
+    (world.acknowledged, world.expected) = (vec!["pg3"], vec!["pg3"]);
+    world.stop(2);
+    world.expect(1800, &[]);
+    world.cluster.status.retain_slots.retain(|it| it != "pg3");
+    world.expect(600, &[]);
+    world.acknowledged.clear();
+    world.expect(3600, &["pg1: +member.stopped"]);
+    world.expected.clear();
+    world.expect(600, &["pg1: pg3 has left"]);
 }
