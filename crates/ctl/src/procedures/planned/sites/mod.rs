@@ -324,24 +324,36 @@ impl Switch<'_> {
         Ok(())
     }
 
+    /// Writes the source's `standby_cluster`. The leader of a linked site changes `/config` too, to record the addresses of the other site.
     async fn demote(&mut self) -> Result<(), String> {
-        let ((), source, target) = self.wait(self.timeout, plan::require_ready).await?;
-        let id = new_id();
-        let (config, version) = plan::demoted(&source, &target, &id)?;
-        report(
-            &self.progress,
-            format!("demoting {}: writes stop", source.name),
-        );
-        self.own_ids.push(id);
-        self.demoted_at = Some(Instant::now());
-        let is_done = self.source.replace_config(&config, version).await;
-        self.may_be_demoted_later = is_done.as_ref().is_err_and(|it| it.is_unknown());
-        require!(
-            is_done.map_err(|error| chain(&error))?,
-            "the configuration of {} was changed at the same time",
-            source.name
-        );
-        Ok(())
+        for attempt in 0..WRITE_ATTEMPTS {
+            let ((), source, target) = self.wait(self.timeout, plan::require_ready).await?;
+            let id = new_id();
+            let (config, version) = plan::demoted(&source, &target, &id)?;
+            if attempt == 0 {
+                report(
+                    &self.progress,
+                    format!("demoting {}: writes stop", source.name),
+                );
+            }
+            self.own_ids.push(id);
+            self.demoted_at = Some(Instant::now());
+            let is_done = self.source.replace_config(&config, version).await;
+            self.may_be_demoted_later = is_done.as_ref().is_err_and(|it| it.is_unknown());
+            if is_done.map_err(|error| chain(&error))? {
+                return Ok(());
+            }
+            // An attempt with an unknown outcome, or another client, may have demoted the source.
+            require!(
+                !plan::is_standby(&Snapshot::read(self.source).await?),
+                "the configuration of {} was changed at the same time",
+                source.name
+            );
+        }
+        Err(format!(
+            "another client keeps changing the configuration of {}",
+            self.source.name
+        ))
     }
 
     async fn promote(&mut self) -> Result<(), String> {
