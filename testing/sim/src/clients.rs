@@ -98,7 +98,7 @@ impl World {
 
     /// Returns whether commits are guaranteed: synchronous mode is on and `/sync` names a leader. This binds a new primary from its first
     /// commit, even before `/sync` names it.
-    pub(crate) fn promises(&self) -> bool {
+    fn promises(&self) -> bool {
         self.synchronous_mode() != SynchronousMode::Off
             && self
                 .store

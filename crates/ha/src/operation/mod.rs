@@ -129,13 +129,21 @@ fn is_primary_in_pause(s: &Situation<'_>, cluster: &Cluster) -> bool {
     let timeline = control.and_then(|control| control.checkpoint_timeline);
     let published = s.others(cluster).filter_map(|member| member.data.timeline);
     let newest = published.chain(cluster.timeline()).max();
+    // A later leader may have failed before it published its timeline.
+    let promise = s.memory.failsafe.promise.as_ref();
+    let last_leaders = [
+        s.last_healthy.and_then(Cluster::leader_name),
+        promise.map(|it| &it.leader.name),
+        cluster.sync.leader.as_ref(),
+    ];
+    let has_led_last = last_leaders.into_iter().flatten().all(|it| it == s.me());
     let stopped_primary = !s.server.process.is_alive()
         && s.server.data_directory == DataDirectory::Valid
         && !s.server.recovery_signal
         && s.memory.demotion.is_none()
         && s.memory.own_wal.lost().is_none()
         && (cluster.leader.is_none() || cluster.is_led_by(s.me()))
-        && timeline >= newest;
+        && (timeline > newest || timeline == newest && has_led_last);
     s.global.pause && (s.is_primary() || stopped_primary)
 }
 

@@ -403,6 +403,12 @@ fn operator_restart_keeps_a_paused_primary() {
         w.cluster.history = History::from_json(r#"[[1,100,"r","t","pg2"]]"#);
     });
     assert!(!as_primary(&replaced.step()), "another member led");
+    let unpublished = stopped().with(|w| {
+        w.last_healthy.as_mut().unwrap().leader = Some(leader("pg2"));
+    });
+    assert!(!as_primary(&unpublished.step()), "pg2 has held the lock");
+    let unpublished = stopped().with(|w| w.cluster.sync.leader = Some("pg2".into()));
+    assert!(!as_primary(&unpublished.step()), "pg2 has written /sync");
     let demoted = stopped().with(|w| {
         w.memory.demotion = Some(Demotion {
             mode: DemotionMode::Offline,

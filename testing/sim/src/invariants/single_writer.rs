@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use super::{Invariant, rare};
+use super::Invariant;
 use crate::faults::{self, What};
 use crate::history::Branch;
 use crate::world::{Instant, NodeId, World};
@@ -113,9 +113,7 @@ pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, wait
         return world.excused(Invariant::SingleWriter, why);
     }
     world.judged(Invariant::SingleWriter);
-    if branch < newest && is_restarted_unaware(world, node, newest) {
-        world.excused_as(rare::RESTART_IN_PAUSE);
-    } else if branch < newest {
+    if branch < newest {
         let (old, new) = (
             world.history.timeline(branch),
             world.history.timeline(newest),
@@ -127,19 +125,6 @@ pub(crate) fn acknowledged(world: &mut World, node: NodeId, branch: Branch, wait
         return world.violate(Invariant::SingleWriter, text);
     }
     world.clients.newest = Some(branch);
-}
-
-/// Returns whether an operator has restarted a former primary in maintenance mode, whose asynchronous successor has failed without leaving
-/// its timeline in the store.
-fn is_restarted_unaware(world: &World, node: NodeId, newest: Branch) -> bool {
-    let cluster = world.store.read();
-    let published = cluster.members.iter().filter_map(|it| it.data.timeline);
-    let mut others = (0..world.nodes.len()).filter(|it| *it != node);
-    world.takes_for_paused(node)
-        && !world.promises()
-        && cluster.is_unlocked()
-        && published.chain(cluster.timeline()).max() < Some(world.history.timeline(newest))
-        && others.all(|it| !world.servers[it].is_primary())
 }
 
 /// Returns why a deposed leader may still acknowledge a commit that waits for no standby.
