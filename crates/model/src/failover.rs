@@ -56,6 +56,11 @@ impl Cluster {
         self.leader_member()?.data.switchover_wait.as_ref()
     }
 
+    /// Returns whether `/failover` has a request without a schedule. A member that has read one has reached the store a moment ago.
+    pub fn has_immediate_request(&self) -> bool {
+        (self.failover.as_ref()).is_some_and(|it| it.scheduled_at.is_none())
+    }
+
     /// Returns the leader if its running server does not respond. It begins no switchover meanwhile.
     pub fn hung_leader(&self) -> Option<&MemberName> {
         let leader = self.leader_member()?;
@@ -208,6 +213,13 @@ impl FailoverRequest {
             json!(limit.as_secs_f64().to_string()),
         );
         Value::Object(map).to_string()
+    }
+
+    /// Returns the value of this request without its schedule.
+    pub fn immediate_json(&self) -> String {
+        let (leader, candidate) = (self.leader.as_deref(), self.candidate.as_deref());
+        let json = Self::to_json(leader, candidate, self.site.as_deref(), None);
+        Self::with_max_downtime(json, self.max_downtime)
     }
 
     /// Returns the value with which a stopped leader names its successor.

@@ -165,7 +165,8 @@ impl<'a> Status<'a> {
             watchdog_failed: published.watchdog_failed,
             hang: hang.map(|(name, it)| (name.into(), it.as_secs())).collect(),
             pre_promote_failed: published.pre_promote_failed,
-            failover_requested: (published.view.as_ref()).is_some_and(|it| it.failover.is_some()),
+            failover_requested: (published.view.as_ref())
+                .is_some_and(|it| it.has_immediate_request()),
             fence: published.fence.map(Into::into),
             sealed: published.sealed.map(|version| version.0),
             problems: published.diagnosis.problems.clone(),

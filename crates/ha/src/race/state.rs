@@ -36,7 +36,7 @@ pub struct PeerReport {
     pub failsafe_active: bool,
     /// `pre_promote` has failed less than `ttl` ago, so the member takes no lock.
     pub pre_promote_failed: bool,
-    /// The member has read a request in `/failover`. Patroni does not report that.
+    /// The member has read a request without a schedule in `/failover`. Patroni does not report that.
     pub has_read_request: bool,
 }
 

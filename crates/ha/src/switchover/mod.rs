@@ -104,7 +104,12 @@ pub(crate) fn leader_side(
                 Rule::SwitchoverCatchUp,
                 format!("the switchover waits: {name} has not read the request"),
             );
-            return Ok(None);
+            // The members have read a scheduled request long ago. Only a new value shows which of them still reach the store.
+            return Ok(request.scheduled_at.is_some().then(|| {
+                why.summary("switchover: the scheduled time has come");
+                let text = request.immediate_json();
+                Step::Store(StoreStep::WriteFailover(request.version, text))
+            }));
         }
         Some(Verdict::Refuse(text)) => {
             // The command prints the reasons, and the tests that the candidate has passed would only confuse.

@@ -499,3 +499,23 @@ fn switchover_catch_up_needs_a_member_that_has_read_the_request() {
         assert_eq!((end, chosen), (Some(second), successor));
     }
 }
+
+#[test]
+fn switchover_catch_up_writes_a_due_request_again_without_its_schedule() {
+    let mut w = to_pg2().peers(&[("pg2", Some(HERE))]);
+    for member in &mut w.cluster.members {
+        member.data.release = Some("0.8.0".into());
+    }
+    let request = w.cluster.failover.as_mut().unwrap();
+    request.scheduled_at = Some(ScheduledAt::At {
+        timestamp: Timestamp::UNIX_EPOCH,
+        text: String::new(),
+    });
+    request.max_downtime = Some(Duration::from_secs(3));
+    let version = request.version;
+    assert!(!w.cluster.has_immediate_request());
+    w.memory.catch_up = w.inspect(crate::CatchUp::next);
+    let text = r#"{"leader":"pg1","member":"pg2","max_downtime":"3"}"#;
+    let written = Step::Store(StoreStep::WriteFailover(version, text.into()));
+    assert_eq!(w.step(), written);
+}

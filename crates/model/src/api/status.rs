@@ -56,7 +56,7 @@ pub struct StatusDocument {
     /// `pre_promote` has failed less than `ttl` ago, so the member takes no lock.
     #[serde(deserialize_with = "flag")]
     pub pre_promote_failed: bool,
-    /// The member has read a request in `/failover`, which shows that it reaches the store.
+    /// The member has read a request without a schedule in `/failover`, which shows that it reaches the store.
     #[serde(deserialize_with = "flag")]
     pub failover_requested: bool,
     pub fence: Option<String>,

@@ -314,7 +314,7 @@ impl World {
             failsafe_active: self.failsafe_is_active(peer),
             pre_promote_failed: false,
             has_read_request: (self.machine(peer).and_then(Machine::view))
-                .is_some_and(|(view, _)| view.failover.is_some()),
+                .is_some_and(|(view, _)| view.has_immediate_request()),
         })
     }
 
