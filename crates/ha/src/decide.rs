@@ -65,7 +65,7 @@ fn first_step(s: &Situation<'_>, why: &mut Reasons) -> RuleResult<Step> {
             return Ok(repair.flatten().unwrap_or(step));
         }
     };
-    if let Some(step) = lost_lease(s, cluster, why) {
+    if let Some(step) = lost_lease(s, why) {
         return Ok(step);
     }
     if let Some(step) = failsafe::lock_expired(s, cluster, why) {

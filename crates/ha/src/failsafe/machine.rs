@@ -292,8 +292,8 @@ impl Machine {
         self.record(JournalKind::Event, text, now, wall, actions);
         self.memory.failsafe.verdict = Some(FailsafeVerdict::Refused(reason));
         let situation = self.situation(None, now, wall);
-        let needs_store = (self.view.as_ref())
-            .is_some_and(|view| lost_lease(&situation, view, &mut Reasons::default()).is_none());
+        let needs_store =
+            self.view.is_some() && lost_lease(&situation, &mut Reasons::default()).is_none();
         if needs_store || matches!(self.pass, Pass::Acting(_)) {
             self.passes.rerun_requested = true;
         } else {

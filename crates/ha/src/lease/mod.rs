@@ -100,7 +100,8 @@ pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
         failing_since,
     } = s.lease
     else {
-        return false;
+        // A primary whose leader key has expired asks for the lock again, but its watchdog device keeps counting.
+        return (s.memory.watchdog.countdown).is_some_and(|it| s.now >= it.demote());
     };
     let is_due = |since| {
         s.now >= Deadlines::new(s.global, until, since, s.memory.watchdog.countdown).demote
@@ -115,14 +116,13 @@ pub(crate) fn slots_without_store(s: &Situation<'_>, why: &mut Reasons) -> Optio
     slots::decide(s, &view, why)
 }
 
-/// Demotes a primary that can read the store but could not renew its lease in time.
-pub(crate) fn lost_lease(s: &Situation<'_>, cluster: &Cluster, why: &mut Reasons) -> Option<Step> {
+/// Demotes a primary that can read the store but could not renew its lease in time. The leader key may have expired during a bridge.
+pub(crate) fn lost_lease(s: &Situation<'_>, why: &mut Reasons) -> Option<Step> {
     if s.global.pause
         || s.job.is_some()
         || s.memory.demotion.is_some()
         || !s.is_primary()
         || !s.server.process.is_alive()
-        || !cluster.is_led_by(s.me())
         || !is_out_of_time(s)
         || failsafe::stays(s, why)
     {

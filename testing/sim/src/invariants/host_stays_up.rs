@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Invariant, liveness, rare, short_outage};
+use super::{Invariant, liveness, short_outage};
 use crate::faults::{self, What};
 use crate::world::{NodeId, World};
 
@@ -33,9 +33,6 @@ pub(crate) fn reset(world: &mut World, node: NodeId) {
     let excuses = [(!is_alone, "another fault"), (!has_time(world), NO_TIME)];
     if let Some(why) = super::first(excuses) {
         return world.excused(Invariant::HostStaysUp, why);
-    }
-    if world.store.leader.is_none() && world.active.is_empty() && world.servers[node].is_primary() {
-        return world.excused_as(rare::STORE_RETURNS_AT_RESET);
     }
     let text = format!(
         "the watchdog device resets {}; {}",

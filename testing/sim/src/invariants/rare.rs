@@ -26,10 +26,6 @@ pub(crate) const BEFORE_NEW_TIMELINE: Rare = (
     Invariant::StandbyCanFollow,
     "the candidate has not yet received the timeline of a new leader",
 );
-pub(crate) const STORE_RETURNS_AT_RESET: Rare = (
-    Invariant::HostStaysUp,
-    "the store returns as a bridge ends, and the primary waits for the lock",
-);
 pub(crate) const REQUEST_IN_FULL_STORE: Rare = (
     Invariant::Explained,
     "the store is full, and the rate limit omits the attempts to remove a request",
@@ -39,13 +35,12 @@ pub(crate) const NO_DECISION_IN_SLOW_STORE: Rare = (
     "the store is so slow that each view is outdated before the decision",
 );
 
-pub(crate) const ALL: [Rare; 8] = [
+pub(crate) const ALL: [Rare; 7] = [
     TWIN_IN_RACE,
     TIMELINE_CREATED_AGAIN,
     UNPUBLISHED_DIVERGENCE,
     OUTSIDE_FAILSAFE,
     BEFORE_NEW_TIMELINE,
-    STORE_RETURNS_AT_RESET,
     REQUEST_IN_FULL_STORE,
     NO_DECISION_IN_SLOW_STORE,
 ];

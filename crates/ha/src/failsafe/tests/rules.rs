@@ -170,6 +170,8 @@ fn failsafe_refused_demotes_and_accepted_does_not() {
     assert_eq!(seen.step(), Step::Wait);
     let seen = away(Some(FailsafeVerdict::Refused("no".into()))).with(|w| w.reachable = true);
     assert!(matches!(seen.step(), Step::StartJob(_)));
+    let expired = seen.with(|w| w.cluster.leader = None);
+    assert!(matches!(expired.step(), Step::StartJob(_)));
 }
 
 fn idle_slot(name: &str) -> ReplicationSlot {
