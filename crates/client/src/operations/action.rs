@@ -77,7 +77,7 @@ impl Action {
             _ if cluster.is_led_by(name) => Err("The leader is selected. Select a standby.")?,
             Operation::Reinit => (
                 format!("Reinitialize {name}"),
-                "This DELETES its data, and makes a new copy.",
+                "This DELETES its data, and makes a new copy. A start or a rewind that is in progress is cancelled.",
             ),
             Operation::Switchover => {
                 let leader = cluster
