@@ -45,9 +45,14 @@ pub(super) fn of_disk(name: &str, disk: &DiskSpace) -> Option<Problem> {
 
 pub(super) fn of_transaction_ids(scope: &str, survey: &Survey) -> Option<Problem> {
     let oldest = (survey.oldest_database.as_ref()).filter(|it| it.age > WARNING_AGE)?;
+    let vacuum = match oldest.name.as_str() {
+        // It accepts no connections.
+        "template0" => "let autovacuum finish",
+        _ => "run `VACUUM` in that database",
+    };
     let text = format!(
         "the oldest transaction or multixact ID in database {} is {} million IDs old, and PostgreSQL refuses writes at about 2100 million. \
-         End old transactions, drop unused replication slots, and run `VACUUM` in that database",
+         End old transactions, drop unused replication slots, and {vacuum}",
         oldest.name,
         oldest.age / 1_000_000
     );
