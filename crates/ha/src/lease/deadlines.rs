@@ -52,11 +52,6 @@ impl Countdown {
             shutdown: timeout.saturating_sub(needed).min(global.retry_timeout),
         }
     }
-
-    /// Returns when a primary must begin its shutdown.
-    pub(crate) fn demote(self) -> Moment {
-        self.reset - self.shutdown
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +76,7 @@ impl Deadlines {
         let (timeout, kill) = (global.retry_timeout, until - KILL_MARGIN);
         // The leader waits beyond `retry_timeout` while the lease has time for another attempt and a clean shutdown.
         let for_lease = (renewal + timeout).max(until - 2 * timeout).min(kill);
-        let for_device = device.map(Countdown::demote);
+        let for_device = device.map(|it| it.reset - it.shutdown);
         Deadlines {
             renewal,
             demote: for_device.map_or(for_lease, |it| it.min(for_lease)),

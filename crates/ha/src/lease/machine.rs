@@ -91,12 +91,7 @@ impl Machine {
     /// Returns how long a pass may wait for the store.
     pub(crate) fn store_deadline(&self, now: Moment) -> Moment {
         let timeout = self.global.retry_timeout;
-        let deadline = match self.deadlines() {
-            Some(deadlines) => Some(deadlines.of_request(now, timeout)),
-            None => (self.memory.watchdog.countdown)
-                .filter(|_| self.memory.demotion.is_none() && self.must_stop_on_lease_loss())
-                .map(|it| it.demote().min(now + timeout)),
-        };
+        let deadline = self.deadlines().map(|it| it.of_request(now, timeout));
         deadline.map_or(now + timeout, |it| it.max(now + RENEWAL_RETRY))
     }
 

@@ -100,8 +100,7 @@ pub(crate) fn is_out_of_time(s: &Situation<'_>) -> bool {
         failing_since,
     } = s.lease
     else {
-        // A primary whose leader key has expired asks for the lock again, but its watchdog device keeps counting.
-        return (s.memory.watchdog.countdown).is_some_and(|it| s.now >= it.demote());
+        return false;
     };
     let is_due = |since| {
         s.now >= Deadlines::new(s.global, until, since, s.memory.watchdog.countdown).demote

@@ -114,8 +114,10 @@ impl Machine {
     pub(crate) fn ask_for_view(&mut self, now: Moment, actions: &mut Vec<Action>) {
         self.read.is_pending = true;
         // A failover needs a full read. On a slow store, the renewal that confirms a cached view would outlast a seal.
+        // While renewals fail, it would outlast the time for a demotion.
         self.read.is_cached = !self.passes.rerun_requested
             && self.view.is_some()
+            && (self.lease == Lease::None || self.is_lease_renewed())
             && self.memory.seal.silence.is_none()
             && !self.heartbeat.acquisition_unverified;
         self.read.sent_at = now;
