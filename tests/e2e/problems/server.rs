@@ -93,6 +93,18 @@ async fn settings_slots_and_archive() -> Result<()> {
         journal.matches("[postgres.invalid-file]").count() == 4,
         "two starts and two ends: {journal}"
     );
+
+    let data_dir = cluster.agents[0].data_dir();
+    let set_mode =
+        |path: &std::path::Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
+    let (file, unwritable) = (data_dir.join("postgresql.conf"), "the agent cannot write");
+    set_mode(&file, 0o400)?;
+    let (_, text) = run(&cluster, "check").await?;
+    ensure!(!text.contains(unwritable), "it can be replaced: {text}");
+    set_mode(&data_dir, 0o500)?;
+    let checked = run(&cluster, "check").await;
+    set_mode(&data_dir, 0o700)?;
+    contains(&checked?.1, unwritable)?;
     cluster.pass();
     Ok(())
 }

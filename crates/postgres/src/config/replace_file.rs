@@ -4,6 +4,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+
 /// Replaces a file, or the target of a symbolic link. A mount point, and a file in a directory where the agent may create
 /// nothing, cannot be replaced: they are overwritten.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
@@ -49,6 +52,17 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(content)?;
     file.set_len(content.len() as u64)?;
     file.sync_all()
+}
+
+/// Returns why [`replace`] could not change an existing file.
+pub(crate) fn require_replaceable(path: &Path) -> io::Result<()> {
+    let target = link_target(path);
+    match access(&target, Access::WRITE_OK) {
+        // `PERM` is an immutable file, which no rename replaces either.
+        Err(Errno::ACCESS) => Ok(access(target.parent().unwrap_or(path), Access::WRITE_OK)?),
+        Ok(()) | Err(Errno::NOENT) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Returns the target of a symbolic link, even if the target does not exist yet.

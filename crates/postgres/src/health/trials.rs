@@ -7,6 +7,7 @@ use primacy_model::ArchivedFile;
 use rustix::fs::{Access, access};
 use tokio::time::Instant;
 
+use crate::config::replace_file::require_replaceable;
 use crate::process::command::Run;
 use crate::{CommandError, Conninfo, Error, LoginRole, MIN_MAJOR, OperationLimit, Server};
 
@@ -172,9 +173,10 @@ impl Server {
         found.await.ok()?
     }
 
-    /// Describes the files and directories that would stop the next start, copy, or rewind.
+    /// Describes the files and directories that would stop the next start, promotion, copy, or rewind.
     pub async fn unusable_files(&self, deadline: Instant) -> Result<Vec<String>, Error> {
         let rows = self.query(DIRECTORIES, deadline).await?;
+        let config_file = self.settings().config_file();
         self.in_data_dir("testing files", deadline, move |data_dir| {
             let unreadable = unreadable(data_dir, SEARCH_DEPTH);
             let mut found = Vec::from_iter(unreadable.map(|it| {
@@ -189,6 +191,12 @@ impl Server {
                     it.display()
                 )
             }));
+            if let Err(error) = require_replaceable(&config_file) {
+                found.push(format!(
+                    "could not change its role or its upstream, because the agent cannot write {}: {error}",
+                    config_file.display()
+                ));
+            }
             // The trial start has a directory of its own.
             if data_dir.metadata().is_ok_and(|it| it.mode() & 0o027 != 0) {
                 found.push(format!(
