@@ -173,7 +173,7 @@ impl Server {
         found.await.ok()?
     }
 
-    /// Describes the files and directories that would stop the next start, promotion, copy, or rewind.
+    /// Describes the files and directories that would stop the next start, change of settings, copy, or rewind.
     pub async fn unusable_files(&self, deadline: Instant) -> Result<Vec<String>, Error> {
         let rows = self.query(DIRECTORIES, deadline).await?;
         let config_file = self.settings().config_file();
@@ -193,7 +193,7 @@ impl Server {
             }));
             if let Err(error) = require_replaceable(&config_file) {
                 found.push(format!(
-                    "could not change its role or its upstream, because the agent cannot write {}: {error}",
+                    "could not follow another leader or change its synchronous standbys, because the agent cannot write {}: {error}",
                     config_file.display()
                 ));
             }
