@@ -183,6 +183,9 @@ pub(super) fn of_sites(problems: &[Problem]) -> Option<Incident> {
 fn with_store(cluster: &Cluster, documents: &Documents<'_>) -> Option<Incident> {
     let global = global_config(cluster);
     let is_requested = cluster.failover.as_ref().is_some_and(|it| !matches!(it.scheduled_at, Some(ScheduledAt::At { timestamp, .. }) if timestamp > jiff::Timestamp::now()));
+    // In maintenance mode, a request outlasts its candidate.
+    let candidate = (cluster.failover.as_ref()).and_then(|it| it.candidate.as_ref());
+    let is_requested = is_requested && candidate.is_none_or(|it| cluster.member(it).is_some());
     let wait = if let Some(operation) = LongOperation::pausing(cluster) {
         operation.kind.remedy()
     } else if global.pause {

@@ -786,6 +786,19 @@ fn the_first_line_says_whether_writes_work() {
 }
 
 #[test]
+fn a_request_for_an_absent_candidate_is_no_switchover_in_progress() {
+    for (candidate, is_in_progress) in [("pg2", true), ("pg9", false)] {
+        let mut cluster = cluster();
+        cluster.leader = None;
+        let request = json!({"member": candidate}).to_string();
+        cluster.failover = primacy_model::FailoverRequest::parse(&request, Version(1));
+        let incident = Incident::of(Some(&cluster), &Default::default()).unwrap();
+        let line = incident.headline();
+        assert_eq!(line.contains("a switchover"), is_in_progress, "{line}");
+    }
+}
+
+#[test]
 fn a_store_that_a_move_has_closed_promises_no_failover() {
     let mut cluster = cluster();
     let placeholder = &mut cluster.members[0].data.extra;
