@@ -797,11 +797,13 @@ async fn slow_clients_and_a_missing_server_end_logins_in_time() -> Result<()> {
     ensure!(reaction(&mut slow, b"").await? == "08P01");
     ensure!(began.elapsed() >= Duration::from_secs(60));
 
+    let alone = outcome(router.port, 2, true, "ann", PASSWORD).await?;
     let mut silent = Vec::new();
     for _ in 0..1024 {
         silent.push(dial(router.port, 2, false).await?);
     }
-    wait_outcome(&router, "ann", "53300").await?;
+    let crowded = outcome(router.port, 2, true, "ann", PASSWORD).await?;
+    ensure!(crowded == alone, "{crowded}, but alone: {alone}");
     drop(silent);
     router.wait_primary().await?;
 
